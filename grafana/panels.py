@@ -4,8 +4,8 @@ The dashboards `apps` and `streams` show services that use the SDK; they have a 
 the workers and Redis.
 
 `$topic`, `$group` and `$instance` are the dashboards' variables, and `{{topic}}` in a legend is a label. One worker
-reports each partition, group and Redis node (redbroker/broker/exporter.py), so `sum()` is correct. When a leader moves,
-a series can appear twice for a moment: `max by` selects one.
+reports each partition, group and Redis node (redbroker/broker/metrics/exporter.py), so `sum()` is correct. When a
+leader moves, a series can appear twice for a moment: `max by` selects one.
 """
 
 from __future__ import annotations

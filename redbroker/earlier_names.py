@@ -1,4 +1,7 @@
-"""Names of earlier versions. They work for ever; help and documentation show only the present ones."""
+"""Names of earlier versions. They work for ever; help and documentation show only the present ones.
+
+A module that has moved keeps the name of its logger, because users filter by it.
+"""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import anyio
 
-from redbroker.broker.login import Login
+from redbroker.broker.logins.login import Login
 from redbroker.broker.session import Session
 from redbroker.engine.cluster.demands import exchange_demands
 from redbroker.engine.keys import MetaKeys

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, TypeVar
 
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, Operation, ResourceType, Right
-from redbroker.broker.connection_state import ConnectionState
-from redbroker.broker.copies import Copies
-from redbroker.broker.encoded_topics import EncodedTopics
-from redbroker.broker.frame_budget import FrameBudget
-from redbroker.broker.leader_epochs import LeaderEpochs
-from redbroker.broker.login import Login, Logins
+from redbroker.broker.logins.login import Login, Logins
 from redbroker.broker.quotas import Quotas
 from redbroker.broker.session import Session
-from redbroker.broker.share_sessions import ShareSessions
+from redbroker.broker.state.connection_state import ConnectionState
+from redbroker.broker.state.copies import Copies
+from redbroker.broker.state.encoded_topics import EncodedTopics
+from redbroker.broker.state.frame_budget import FrameBudget
+from redbroker.broker.state.leader_epochs import LeaderEpochs
+from redbroker.broker.state.share_sessions import ShareSessions
 from redbroker.errors import KafkaError
 from redbroker.folded_log import FoldedLog
 from redbroker.metrics import Metrics
@@ -30,8 +30,8 @@ from redbroker.security.changes import described
 from redbroker.timeouts import timeout
 
 if TYPE_CHECKING:
-    from redbroker.broker.client_certificates import ClientCertificates
-    from redbroker.broker.fetch_sessions import FetchSessions
+    from redbroker.broker.logins.client_certificates import ClientCertificates
+    from redbroker.broker.state.fetch_sessions import FetchSessions
     from redbroker.config import Settings
     from redbroker.engine import Engine
     from redbroker.engine.cluster.security import Fields

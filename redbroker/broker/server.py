@@ -23,20 +23,20 @@ from typing import TYPE_CHECKING, Any
 import anyio
 
 from redbroker.broker.authorizer import AclAuthorizer, Authorizer
-from redbroker.broker.connection import ClientConnection
-from redbroker.broker.exporter import Exporter
-from redbroker.broker.fetch_sessions import FetchSessions
-from redbroker.broker.frame_budget import FrameBudget
-from redbroker.broker.frames import SCRATCH_BYTES
-from redbroker.broker.handshakes import Handshakes
+from redbroker.broker.connections.connection import ClientConnection
+from redbroker.broker.connections.frames import SCRATCH_BYTES
+from redbroker.broker.connections.handshakes import Handshakes
+from redbroker.broker.connections.open_files import clients_possible
+from redbroker.broker.connections.places import Places
+from redbroker.broker.connections.tls import Certificates
+from redbroker.broker.connections.tls_transport import CHUNK_BYTES, TlsTransport
 from redbroker.broker.listeners import Listener, checks_acls, http_listener, listeners_of
 from redbroker.broker.memory_limit import recent_bytes_max
-from redbroker.broker.open_files import clients_possible
-from redbroker.broker.places import Places
+from redbroker.broker.metrics.exporter import Exporter
 from redbroker.broker.request_context import Broker
 from redbroker.broker.shared_settings import shared_settings
-from redbroker.broker.tls import Certificates
-from redbroker.broker.tls_transport import CHUNK_BYTES, TlsTransport
+from redbroker.broker.state.fetch_sessions import FetchSessions
+from redbroker.broker.state.frame_budget import FrameBudget
 from redbroker.engine.cluster.workers import CLUSTER_ID
 from redbroker.engine.startup import wait_for_storage
 from redbroker.errors import KafkaError
@@ -44,7 +44,7 @@ from redbroker.errors import KafkaError
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
-    from redbroker.broker.http import HttpServer
+    from redbroker.broker.http.server import HttpServer
     from redbroker.config import Settings
     from redbroker.engine import Engine
 
@@ -91,7 +91,9 @@ class Server:
                 "When the TLS certificate expires, in Unix time.", lambda: certificates.ends_s,
             )  # fmt: skip
         if any(listener.client_auth != "none" for listener in self.listeners):
-            from redbroker.broker.client_certificates import ClientCertificates  # a slow import, which few workers need
+            from redbroker.broker.logins.client_certificates import (
+                ClientCertificates,  # a slow import, which few workers need
+            )
 
             self.broker.client_certificates = ClientCertificates(settings, self.broker.audit)
         self.handshakes = Handshakes(self.metrics, self.broker.audit, self.places.room)
@@ -230,7 +232,7 @@ class Server:
     def _open_http_port(self) -> None:
         """Open the HTTP port before the worker registers, because the worker stops if this port is in use."""
         if self.settings.http_port is not None:
-            from redbroker.broker.http import (
+            from redbroker.broker.http.server import (
                 HttpServer,  # a slow import, which a worker without HTTP port does not need
             )
 

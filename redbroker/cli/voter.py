@@ -73,8 +73,8 @@ def with_voters(settings: Settings, host: str, port: int) -> Settings:
 
 def _check_certificate(settings: Settings, host: str, port: int) -> None:
     """Report an unusable certificate as a worker does. The process of the voter does not import what this needs."""
+    from redbroker.broker.connections.tls import Certificates
     from redbroker.broker.listeners import Listener
-    from redbroker.broker.tls import Certificates
     from redbroker.logs import configure
 
     if settings.storage_url.startswith("rediss"):

@@ -186,7 +186,7 @@ def run_workers(settings: Settings) -> None:
     with suppress(ImportError):
         import uvloop  # noqa: F401
     if settings.http_port is not None:
-        import redbroker.broker.http  # noqa: F401
+        import redbroker.broker.http.server  # noqa: F401
     gc.freeze()  # so that the collector does not write to the memory that the workers share
     sys.exit(workers.run())
 

@@ -1,7 +1,7 @@
 """The console: web pages that show topics, messages, groups and dead letters, and change them if that is allowed.
 
     browser ─► HTTP port of a worker ─► ConsoleProcess ─► application ─► engine ─► Redis
-               redbroker/broker/http.py  process.py        app.py
+               redbroker/broker/http/server.py  process.py        app.py
 
 The pages run in a process of their own, because a search needs much CPU time, and clients of the worker must not wait
 for it. `redbroker console` runs the same application without a worker.

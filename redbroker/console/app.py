@@ -10,7 +10,7 @@ from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.routing import Mount
 
-from redbroker.broker.prefix import Prefixed
+from redbroker.broker.http.prefix import Prefixed
 from redbroker.console import (
     charts,
     dead_letters,

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import h11
 from starlette.responses import PlainTextResponse
 
-from redbroker.broker.http_login import host_of
+from redbroker.broker.http.login import host_of
 from redbroker.broker.session import Session
 from redbroker.console.access import HOST, PRINCIPAL, SECRET, visitor_headers
 from redbroker.security.addresses import normal_address

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from starlette.responses import HTMLResponse
 
-from redbroker.broker.prefix import with_prefix
+from redbroker.broker.http.prefix import with_prefix
 from redbroker.console.access import Right
 from redbroker.console.context import console_of, from_console, visitor_of
 from redbroker.console.files import url_of

@@ -96,7 +96,7 @@ def check_files(settings: Settings) -> Iterable[Finding]:
 
 def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Iterable[Finding]:
     """Find certificates that end soon, or lack the advertised name of a listener."""
-    from redbroker.broker.tls import covers
+    from redbroker.broker.connections.tls import covers
     from redbroker.config import SettingsError
     from redbroker.pem import read_certificates
 

@@ -1,5 +1,5 @@
 /* Reads Produce requests that repeat an earlier one with another batch, and encodes their responses. The loops of
-   broker/repeated_produce.py and engine/log/recent.py, which say what the bytes mean.
+   broker/repeated/produce.py and engine/log/recent.py, which say what the bytes mean.
 
    A request that differs in anything is left to the caller, and so is each batch that Kafka's checks might reject or
    change. So no error is raised for wrong bytes, and api/produce.py remains the specification: a test sends the same

@@ -39,8 +39,8 @@ from redbroker.broker.authorizer import (
     ResourceType,
     Right,
 )
-from redbroker.broker.config_resources import AUTHORIZER
 from redbroker.broker.dispatch import read_request, respond
+from redbroker.broker.requests.config_resources import AUTHORIZER
 from redbroker.broker.server import Server
 from redbroker.broker.session import Session
 from redbroker.config import Settings

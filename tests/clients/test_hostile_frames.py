@@ -21,8 +21,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from redbroker.broker.api import APIS, Api, load
+from redbroker.broker.connections.frames import FIRST_BYTES
 from redbroker.broker.dispatch import read_request
-from redbroker.broker.frames import FIRST_BYTES
 from redbroker.broker.server import Server
 from redbroker.broker.session import CloseConnection
 from redbroker.wire import schema

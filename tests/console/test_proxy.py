@@ -10,7 +10,7 @@ from typing import Any, cast
 import httpx
 import pytest
 
-from redbroker.broker.http import HttpServer
+from redbroker.broker.http.server import HttpServer
 from redbroker.broker.server import serving
 from redbroker.config import Settings
 from redbroker.console import proxy

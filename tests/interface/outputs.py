@@ -114,7 +114,7 @@ def _recorded() -> Iterator[tuple[str, str]]:
         with _audit_log() as lines, a_stage(bucket) as stage:
             patch.setenv("REDBROKER_STORAGE_URL", stage.url)
             patch.setenv("REDBROKER_TIER_URL", bucket.as_uri())
-            patch.setattr("redbroker.broker.exporter.free_disk_bytes", AsyncMock(return_value=1))  # only if embedded
+            patch.setattr("redbroker.broker.metrics.exporter.free_disk_bytes", AsyncMock(return_value=1))  # if embedded
             patch.setattr("redbroker.cli.bench.SERIAL", 10)
             patch.setattr("redbroker.operations.mirror.mirror.STILL_S", 0)
             yield from _values("RedBroker.health ", stage.app.health())

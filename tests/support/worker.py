@@ -10,10 +10,10 @@ import itertools
 from typing import Any
 
 from redbroker.broker.api import Api
-from redbroker.broker.connection_state import ConnectionState
 from redbroker.broker.dispatch import read_request, respond
 from redbroker.broker.server import Server
 from redbroker.broker.session import Session
+from redbroker.broker.state.connection_state import ConnectionState
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic

@@ -15,8 +15,8 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.topic_lookup import find_topics
-from redbroker.broker.transaction_errors import transaction_error
+from redbroker.broker.requests.topic_lookup import find_topics
+from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.engine.cluster.topic import Topic
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import ONGOING, ProducerEpoch

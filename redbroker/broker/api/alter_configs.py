@@ -14,10 +14,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbroker.broker.admin_requests import short_message
 from redbroker.broker.api import api
-from redbroker.broker.config_resources import ALTER_RIGHTS, Changes, Current, alter, required_value
 from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.admin import short_message
+from redbroker.broker.requests.config_resources import ALTER_RIGHTS, Changes, Current, alter, required_value
 from redbroker.errors import ErrorCode, KafkaError
 
 API = api(

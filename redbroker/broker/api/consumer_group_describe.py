@@ -12,11 +12,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbroker.broker.admin_requests import short_message
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
-from redbroker.broker.group_descriptions import assignment_of, described_groups, require_group
 from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.admin import short_message
+from redbroker.broker.requests.group_descriptions import assignment_of, described_groups, require_group
 from redbroker.engine.groups.errors import coordinator_error
 from redbroker.errors import KafkaError
 from redbroker.machines.assignors import NONE

@@ -20,11 +20,11 @@ from __future__ import annotations
 from typing import Any
 from uuid import uuid4
 
-from redbroker.broker.admin_requests import short_message
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
-from redbroker.broker.group_descriptions import assignment_of
 from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.admin import short_message
+from redbroker.broker.requests.group_descriptions import assignment_of
 from redbroker.config import Settings
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.errors import ErrorCode, KafkaError

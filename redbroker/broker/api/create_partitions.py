@@ -12,7 +12,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbroker.broker.admin_requests import (
+from redbroker.broker.api import api
+from redbroker.broker.authorizer import Right
+from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.admin import (
     check_assignments,
     existing_topic,
     for_each,
@@ -21,9 +24,6 @@ from redbroker.broker.admin_requests import (
     repeated,
     short_message,
 )
-from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
-from redbroker.broker.request_context import RequestContext
 from redbroker.errors import ErrorCode, KafkaError
 
 API = api(

@@ -17,7 +17,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbroker.broker.admin_requests import (
+from redbroker.broker.api import api
+from redbroker.broker.authorizer import Right
+from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.admin import (
     check_assignments,
     for_each,
     invalid_assignment,
@@ -25,10 +28,7 @@ from redbroker.broker.admin_requests import (
     repeated,
     short_message,
 )
-from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
-from redbroker.broker.config_resources import topic_configs
-from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.config_resources import topic_configs
 from redbroker.engine.cluster.topic import Topic
 from redbroker.errors import ErrorCode, KafkaError
 

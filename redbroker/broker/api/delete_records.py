@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbroker.broker.admin_requests import CHUNK, refresh_topics, repeated
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.topic_lookup import known_topic
+from redbroker.broker.requests.admin import CHUNK, refresh_topics, repeated
+from redbroker.broker.requests.topic_lookup import known_topic
 from redbroker.engine.cluster.changes import places
 from redbroker.engine.cluster.topic import Topic
 from redbroker.errors import ErrorCode, KafkaError

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from redbroker.broker.admin_requests import short_message
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.topic_lookup import find_topics
+from redbroker.broker.requests.admin import short_message
+from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.errors import ErrorCode, KafkaError

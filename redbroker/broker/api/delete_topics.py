@@ -11,16 +11,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbroker.broker.admin_requests import (
+from redbroker.broker.api import api
+from redbroker.broker.authorizer import Right
+from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.admin import (
     existing_topic,
     for_each,
     refresh_topics,
     repeated,
     short_message,
 )
-from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
-from redbroker.broker.request_context import RequestContext
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.schema import NULL_UUID
 

@@ -15,10 +15,10 @@ from typing import Any
 
 from anyio.lowlevel import checkpoint
 
-from redbroker.broker.admin_requests import refresh_topics, short_message
 from redbroker.broker.api import api
-from redbroker.broker.config_resources import DESCRIBE_RIGHTS, describe, require_config_right
 from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.admin import refresh_topics, short_message
+from redbroker.broker.requests.config_resources import DESCRIBE_RIGHTS, describe, require_config_right
 from redbroker.errors import KafkaError
 from redbroker.kafka_configs.types import ConfigType, Described
 

@@ -11,11 +11,11 @@ from __future__ import annotations
 from typing import Any
 from uuid import UUID
 
-from redbroker.broker.admin_requests import for_each, short_message
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.topic_lookup import UNKNOWN, find_topics
+from redbroker.broker.requests.admin import for_each, short_message
+from redbroker.broker.requests.topic_lookup import UNKNOWN, find_topics
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.errors import coordinator_error
 from redbroker.engine.groups.lag import Lag

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from redbroker.broker.admin_requests import refresh_topics
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.admin import refresh_topics
 from redbroker.errors import ErrorCode, KafkaError
 
 API = api(

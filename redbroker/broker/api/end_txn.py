@@ -15,7 +15,7 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.transaction_errors import transaction_error
+from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import ProducerEpoch
 

@@ -34,9 +34,9 @@ from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
-from redbroker.broker.fetch_sessions import WantedPartition
 from redbroker.broker.request_context import Broker, Draining, RequestContext
-from redbroker.broker.topic_lookup import find_topics, outdated
+from redbroker.broker.requests.topic_lookup import find_topics, outdated
+from redbroker.broker.state.fetch_sessions import WantedPartition
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.errors import ErrorCode, KafkaError

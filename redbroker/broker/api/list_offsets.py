@@ -29,9 +29,9 @@ from typing import Any, NamedTuple
 
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
-from redbroker.broker.leader_epochs import check_leader_epoch
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.topic_lookup import find_topics, outdated
+from redbroker.broker.requests.topic_lookup import find_topics, outdated
+from redbroker.broker.state.leader_epochs import check_leader_epoch
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Bounds
 from redbroker.engine.tier.status import tier_offsets

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbroker.broker.admin_requests import in_turns
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.admin import in_turns
 from redbroker.engine.groups.errors import coordinator_error
 from redbroker.errors import KafkaError
 from redbroker.machines.subscriptions import matcher

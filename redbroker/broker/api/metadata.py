@@ -21,11 +21,11 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from redbroker.broker.admin_requests import INTERNAL_TOPICS, for_each, in_turns
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import ResourceType, Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.topic_lookup import find_topics
+from redbroker.broker.requests.admin import INTERNAL_TOPICS, for_each, in_turns
+from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.cluster.topic import Topic, check_name
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.schema import NULL_UUID, Encoded, Struct, encoder

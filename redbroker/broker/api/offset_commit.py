@@ -19,8 +19,8 @@ from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
-from redbroker.broker.commit_requests import store_offsets
 from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.commits import store_offsets
 from redbroker.engine.cluster.changes import places
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.groups.offsets import Commit

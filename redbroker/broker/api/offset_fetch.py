@@ -16,11 +16,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from redbroker.broker.admin_requests import for_each
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.topic_lookup import find_topics
+from redbroker.broker.requests.admin import for_each
+from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Committed
 from redbroker.errors import ErrorCode, KafkaError

@@ -14,9 +14,9 @@ from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
-from redbroker.broker.leader_epochs import check_leader_epoch
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.topic_lookup import find_topics, outdated
+from redbroker.broker.requests.topic_lookup import find_topics, outdated
+from redbroker.broker.state.leader_epochs import check_leader_epoch
 from redbroker.engine.cluster.topic import Topic
 from redbroker.errors import ErrorCode, KafkaError
 

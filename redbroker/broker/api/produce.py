@@ -29,9 +29,9 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.topic_lookup import UNKNOWN, find_topics, known_topic, outdated
+from redbroker.broker.requests.transactional_appends import append_again, enter_transaction
 from redbroker.broker.session import CloseConnection
-from redbroker.broker.topic_lookup import UNKNOWN, find_topics, known_topic, outdated
-from redbroker.broker.transactional_appends import append_again, enter_transaction
 from redbroker.engine.cluster.producer_ids import TRANSACTIONAL_FROM
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append

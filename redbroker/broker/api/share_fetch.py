@@ -23,13 +23,13 @@ from collections.abc import Mapping
 from time import monotonic
 from typing import Any
 
-from redbroker.broker.admin_requests import short_message
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import Draining, RequestContext
-from redbroker.broker.share_acknowledgements import acknowledge, check_member
-from redbroker.broker.share_sessions import BEGIN, END, Partition, ShareSession
-from redbroker.broker.topic_lookup import find_topics, outdated
+from redbroker.broker.requests.admin import short_message
+from redbroker.broker.requests.share_acknowledgements import acknowledge, check_member
+from redbroker.broker.requests.topic_lookup import find_topics, outdated
+from redbroker.broker.state.share_sessions import BEGIN, END, Partition, ShareSession
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.shares.reader import Delivery
 from redbroker.errors import ErrorCode, KafkaError

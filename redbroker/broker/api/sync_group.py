@@ -15,8 +15,8 @@ from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
-from redbroker.broker.group_requests import delayed
 from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.groups import delayed
 from redbroker.engine.groups.errors import coordinator_error
 from redbroker.errors import KafkaError
 from redbroker.machines.classic_group import SyncGroup, SyncGroupResponse

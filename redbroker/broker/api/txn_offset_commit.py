@@ -16,9 +16,9 @@ from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
-from redbroker.broker.commit_requests import store_offsets
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.transaction_errors import transaction_error
+from redbroker.broker.requests.commits import store_offsets
+from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.groups.offsets import Commit
 from redbroker.errors import ErrorCode, KafkaError

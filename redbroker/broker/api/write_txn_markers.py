@@ -14,11 +14,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbroker.broker.admin_requests import for_each
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.topic_lookup import find_topics
+from redbroker.broker.requests.admin import for_each
+from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.cluster.topic import Topic
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import ProducerEpoch

@@ -62,7 +62,7 @@ async def test_thousands_of_groups_are_described_in_one_response(worker: DirectW
 async def test_groups_beyond_the_size_limit_of_a_response_are_rejected(
     worker: DirectWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from redbroker.broker import group_descriptions
+    from redbroker.broker.requests import group_descriptions
 
     monkeypatch.setattr(group_descriptions, "CHUNK", 1)
     for name in ("one", "two", "three"):

@@ -169,7 +169,7 @@ async def test_a_topic_that_occurs_twice_is_returned_once(worker: DirectWorker) 
 async def test_leader_epochs_never_decrease_and_are_never_0(
     worker: DirectWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("redbroker.broker.leader_epochs.MAX_AGE_S", 0.0)
+    monkeypatch.setattr("redbroker.broker.state.leader_epochs.MAX_AGE_S", 0.0)
     topic = await worker.topic(partitions=1)
     [real] = await worker.engine.log.leader_epochs([(topic, 0)])
     assert isinstance(real, int)
@@ -191,7 +191,7 @@ async def test_leader_epochs_never_decrease_and_are_never_0(
 async def test_if_redis_is_unreachable_the_response_comes_from_the_cache(
     fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("redbroker.broker.leader_epochs.MAX_AGE_S", 0.0)
+    monkeypatch.setattr("redbroker.broker.state.leader_epochs.MAX_AGE_S", 0.0)
     with Server() as storage:
         settings = Settings(storage_url=storage.url, storage_timeout_ms=2_000)
         async with Engine.open(settings) as engine:
@@ -233,7 +233,7 @@ async def test_kept_topics_are_always_those_that_would_be_encoded_now(
     workers: list[DirectWorker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After each change, a worker that has encoded the topics before returns the same bytes as a new one."""
-    monkeypatch.setattr("redbroker.broker.leader_epochs.MAX_AGE_S", 0.0)
+    monkeypatch.setattr("redbroker.broker.state.leader_epochs.MAX_AGE_S", 0.0)
     engine, other = (worker.engine for worker in workers)
     topics, storage = engine.topics, engine.storage
     for name in ("a", "b", "c"):

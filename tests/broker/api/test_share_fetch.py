@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from redbroker.broker.api import share_acknowledge, share_fetch, share_group_heartbeat
-from redbroker.broker.connection_state import ConnectionState
 from redbroker.broker.session import Session
+from redbroker.broker.state.connection_state import ConnectionState
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic

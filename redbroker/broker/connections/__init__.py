@@ -1,0 +1,1 @@
+"""The connections of Kafka clients: sockets, TLS and frames."""

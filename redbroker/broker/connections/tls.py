@@ -1,0 +1,166 @@
+"""The certificate of the listeners with TLS: checked when the worker starts, and replaced without a restart.
+
+The files are compared every `CHECK_S`. After a change, new connections use the new certificate; open ones continue. If
+the new files cannot be used, for example because only one of them is written yet, the last good certificate stays.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+import ssl
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import anyio
+
+from redbroker.config import SettingsError
+from redbroker.files import FileChanges
+from redbroker.pem import check_key, read_certificates
+
+if TYPE_CHECKING:
+    from cryptography.x509 import Certificate
+
+    from redbroker.broker.listeners import Listener
+    from redbroker.config import Settings
+
+__all__ = ["Certificates"]
+
+log = logging.getLogger("redbroker.broker.tls")
+
+CHECK_S = 5.0
+CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"
+"""For TLS 1.2. Those of TLS 1.3 are all good."""
+VERIFY_MODES = {"none": ssl.CERT_NONE, "requested": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
+
+
+class Certificates:
+    """The current certificate. The constructor raises `SettingsError` if the files cannot be used."""
+
+    def __init__(self, settings: Settings, listeners: Iterable[Listener]) -> None:
+        self._listeners = [listener for listener in listeners if listener.tls]
+        if settings.tls_cert_file is None:
+            raise SettingsError(
+                f"Listener {self._listeners[0].name} uses TLS, but tls_cert_file is not set; fix: set it to a PEM file"
+                " with the certificate of this worker."
+            )
+        asking = [listener for listener in self._listeners if listener.client_auth != "none"]
+        if asking and settings.tls_client_ca_file is None:
+            raise SettingsError(
+                f"Listener {asking[0].name} asks for client certificates, but tls_client_ca_file is not set; fix: set"
+                " it to a PEM file with the CA certificates that sign them."
+            )
+        self._cert_file = settings.tls_cert_file
+        self._key_file = settings.tls_key_file or settings.tls_cert_file
+        self._ca_file = settings.tls_client_ca_file if asking else None
+        self._changes = FileChanges(self._cert_file, self._key_file, self._ca_file)
+        self._contexts, self.ends_s = self._load()
+
+    def context(self, listener: Listener) -> ssl.SSLContext:
+        """Return the context for the next connection of a listener."""
+        return self._contexts[listener.client_auth]
+
+    async def run(self) -> None:
+        """Replace the certificate when its files change. Never returns."""
+        while True:
+            await anyio.sleep(CHECK_S)
+            await anyio.to_thread.run_sync(self.check)
+
+    def check(self) -> None:
+        """Use the files if they have changed. If they cannot be used, keep the last certificate, and say so once."""
+        if not self._changes.found():
+            return
+        try:
+            self._contexts, self.ends_s = self._load()
+        except Exception as error:  # also an unexpected one: a strange certificate must not stop the worker
+            log.error("The changed TLS files cannot be used, so the last certificate stays in use. %s", error)
+        else:
+            log.info("New connections use the changed TLS files. %s ends on %s.", self._cert_file, self._ends())
+
+    # --- private ----------------------------------------------------------------------------------------------
+
+    def _ends(self) -> str:
+        return f"{datetime.fromtimestamp(self.ends_s, UTC):%Y-%m-%d}"
+
+    def _load(self) -> tuple[dict[str, ssl.SSLContext], float]:
+        """Return a context by `client_auth`, and when the certificate ends. Raises `SettingsError`."""
+        own, *_ = certificates = read_certificates("tls_cert_file", self._cert_file)
+        check_dates(own, self._cert_file)
+        check_order(certificates, self._cert_file)
+        check_key(own, self._key_file, "tls_key_file" if self._key_file != self._cert_file else "tls_cert_file")
+        if self._ca_file is not None:
+            read_certificates("tls_client_ca_file", self._ca_file)
+        for listener in self._listeners:
+            host = listener.address(0)[0]
+            if not covers(own, host):
+                log.warning(
+                    "The certificate in tls_cert_file is not valid for %s, the advertised name of listener %s, so"
+                    " clients reject it. fix: issue it for this name (subjectAltName), or advertise another one.",
+                    host, listener.name,
+                )  # fmt: skip
+        contexts = {listener.client_auth: self._context(listener.client_auth) for listener in self._listeners}
+        return contexts, own.not_valid_after_utc.timestamp()
+
+    def _context(self, client_auth: str) -> ssl.SSLContext:
+        """Return a new context. A used one would keep CA certificates that are no longer in the file."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.set_ciphers(CIPHERS)
+        context.options |= ssl.OP_NO_RENEGOTIATION
+        try:
+            context.load_cert_chain(self._cert_file, self._key_file, password="")
+            if client_auth != "none":
+                context.load_verify_locations(self._ca_file)
+        except (OSError, ssl.SSLError) as error:
+            raise SettingsError(f"{self._cert_file} or {self._key_file} cannot be used: {error}.") from None
+        if client_auth != "none":
+            context.verify_mode = VERIFY_MODES[client_auth]
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust every certificate in the file, as Java does
+            context.options |= ssl.OP_NO_TICKET  # a resumed session would skip the check of the client certificate
+            context.num_tickets = 0
+        return context
+
+
+def check_dates(certificate: Certificate, file: Path) -> None:
+    """Raise `SettingsError` if the certificate is not valid now."""
+    now = datetime.now(UTC)
+    if now >= certificate.not_valid_after_utc:
+        raise SettingsError(
+            f"tls_cert_file: the certificate in {file} has expired on {certificate.not_valid_after_utc:%Y-%m-%d};"
+            " fix: renew it."
+        )
+    if now < certificate.not_valid_before_utc:
+        raise SettingsError(
+            f"tls_cert_file: the certificate in {file} is not valid before {certificate.not_valid_before_utc};"
+            " fix: check the clock of this machine."
+        )
+
+
+def check_order(certificates: list[Certificate], file: Path) -> None:
+    """Raise `SettingsError` if a certificate is not followed by the one that has signed it."""
+    for one, signer in pairwise(certificates):
+        if one.issuer != signer.subject:
+            raise SettingsError(
+                f"tls_cert_file: the certificates in {file} are in the wrong order; fix: write that of this worker"
+                " first, then the one that has signed it, and so on."
+            )
+
+
+def covers(certificate: Certificate, host: str) -> bool:
+    """Return True if clients accept the certificate for this name or address (RFC 6125)."""
+    from cryptography.x509 import DNSName, ExtensionNotFound, IPAddress, SubjectAlternativeName
+
+    try:
+        names = certificate.extensions.get_extension_for_class(SubjectAlternativeName).value
+    except ExtensionNotFound:
+        return False
+    try:
+        return ipaddress.ip_address(host) in names.get_values_for_type(IPAddress)
+    except ValueError:
+        host = host.lower().rstrip(".")
+    return {host, f"*.{host.partition('.')[2]}"} & {
+        name.lower() for name in names.get_values_for_type(DNSName)
+    } != set()

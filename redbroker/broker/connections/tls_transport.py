@@ -1,0 +1,239 @@
+"""TLS between the socket of a client and its `ClientConnection`, which uses it like a plain transport.
+
+    socket -> buffer of the worker -> _incoming -> _tls -> buffer of the client connection
+    socket <- writelines           <- _outgoing <- _tls <- responses
+
+asyncio and uvloop have such a class, too. Theirs begins to count a client after the handshake, and keeps a buffer of
+256 KiB per connection, and the memory of the largest response. Here, idle connections share one buffer, and OpenSSL
+receives and returns at most `CHUNK_BYTES` at once, because its memory buffers (`MemoryBIO`) never shrink.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import Callable, Iterable
+from typing import Any, cast
+
+from redbroker.broker.connections.handshakes import Handshakes
+
+__all__ = ["CHUNK_BYTES", "TlsTransport"]
+
+CHUNK_BYTES = 65_536
+RECORD_BYTES = 16_384
+"""The largest TLS record (RFC 8446, section 5.1). OpenSSL encrypts one per call."""
+HANDSHAKE = 22
+"""The first byte from a client with TLS (RFC 8446, section 5.1). A Kafka request begins with 0."""
+
+
+class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
+    """The protocol of an accepted socket, and after the handshake the transport of the protocol that `client` returns.
+
+    `Handshakes` decides when the handshake continues, and ends those that take too long. `buffer` receives the bytes of
+    all connections, and has `CHUNK_BYTES`.
+    """
+
+    __slots__ = (
+        "_buffer", "_client", "_closing", "_context", "_handshakes", "_incoming", "_make_client", "_outgoing",
+        "_reading", "_received", "_socket", "_tls", "host", "listener",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        listener: str,
+        context: ssl.SSLContext,
+        buffer: memoryview,
+        handshakes: Handshakes,
+        client: Callable[[], Any],
+    ) -> None:
+        self.listener = listener
+        self._buffer = buffer
+        self.host = "local"
+        self._handshakes = handshakes
+        self._make_client = client
+        self._client: Any = None
+        self._context = context
+        self._received = b""  # only during the handshake
+        self._incoming = self._outgoing = self._tls = cast("Any", None)  # until the handshake begins
+        self._socket = cast("asyncio.Transport", None)
+        self._reading = True
+        self._closing = False
+
+    # --- calls of the socket ----------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Wait for the handshake of the client."""
+        self._socket = cast("asyncio.Transport", transport)
+        peer = transport.get_extra_info("peername")
+        if isinstance(peer, tuple):
+            self.host = str(peer[0])
+        self._handshakes.begin(self)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        """Return the buffer that all connections share."""
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Process encrypted bytes."""
+        if self._closing:
+            return
+        if self._client is not None:
+            self._incoming.write(self._buffer[:nbytes])
+            self._deliver()
+        elif self._tls is None and self._buffer[0] != HANDSHAKE:
+            self._handshakes.plain_text(self)
+        else:
+            self._received = bytes(self._buffer[:nbytes])
+            self._socket.pause_reading()  # until `shake_hands`, so that the client cannot fill the memory
+            self._handshakes.received(self)
+
+    def pause_writing(self) -> None:
+        """Call the same function of the client connection."""
+        if self._client is not None:
+            self._client.pause_writing()
+
+    def resume_writing(self) -> None:
+        """Call the same function of the client connection."""
+        if self._client is not None:
+            self._client.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """End the handshake, or pass this on."""
+        self._closing = True
+        client, self._client = self._client, None  # ends the reference cycle, so that the memory is free at once
+        if client is None:
+            self._handshakes.lost(self)
+        else:
+            client.connection_lost(exc)
+
+    # --- the handshake ----------------------------------------------------------------------------------------
+
+    def shake_hands(self) -> bool:
+        """Continue the handshake with the received bytes. Return True when it is complete. Raises ssl.SSLError."""
+        if self._tls is None:
+            self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+            self._tls = self._context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self._incoming.write(self._received)
+        self._received = b""
+        try:
+            self._tls.do_handshake()
+        except ssl.SSLWantReadError:
+            self._socket.resume_reading()
+            return False
+        finally:
+            self._send()  # after an error, these bytes contain the reason
+        return True
+
+    def hand_over(self) -> None:
+        """Begin to serve the client. It may have sent its first request together with the end of the handshake."""
+        self._client = self._make_client()
+        self._client.connection_made(self)
+        if not self._closing:
+            self._socket.resume_reading()
+            self._deliver()
+
+    # --- calls of the client connection -----------------------------------------------------------------------
+
+    def writelines(self, list_of_data: Iterable[Any]) -> None:
+        """Encrypt and send these bytes. Small responses share a TLS record, because each record costs time."""
+        if self._closing:
+            return
+        segments = list(list_of_data)
+        if len(segments) > 1 and sum(map(len, segments)) <= RECORD_BYTES:
+            segments = [b"".join(segments)]
+        encrypt, outgoing, encrypted = self._tls.write, self._outgoing, []
+        try:
+            for segment in segments:
+                pos, end = 0, len(segment)
+                if end > RECORD_BYTES:
+                    segment = memoryview(segment)
+                while pos < end:
+                    pos += encrypt(segment[pos : pos + RECORD_BYTES] if pos or end > RECORD_BYTES else segment)
+                    if outgoing.pending >= CHUNK_BYTES:
+                        encrypted.append(outgoing.read())
+        except ssl.SSLError:
+            self.abort()
+            return
+        encrypted.append(outgoing.read())
+        self._socket.writelines(encrypted)
+
+    def write(self, data: Any) -> None:
+        """Encrypt and send these bytes."""
+        self.writelines((data,))
+
+    def pause_reading(self) -> None:
+        """Keep the received bytes, and stop receiving."""
+        self._reading = False
+        self._socket.pause_reading()
+
+    def resume_reading(self) -> None:
+        """Deliver the bytes that were kept, and receive again."""
+        self._reading = True
+        self._socket.resume_reading()
+        if self._incoming.pending or self._tls.pending():
+            asyncio.get_running_loop().call_soon(self._deliver)
+
+    def close(self) -> None:
+        """Send what is left, and say that it was all (close_notify). Then close the socket."""
+        if self._closing:
+            return
+        self._closing = True
+        if self._tls is not None:
+            with contextlib.suppress(ssl.SSLError):  # the client has not closed yet, or the handshake is incomplete
+                self._tls.unwrap()
+            self._send()
+        self._socket.close()
+
+    def abort(self) -> None:
+        """Close the socket at once."""
+        self._closing = True
+        self._socket.abort()
+
+    def is_closing(self) -> bool:
+        return self._closing or self._socket.is_closing()
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """Return `ssl_object`, which has the certificate of the client, or a value of the socket."""
+        return self._tls if name == "ssl_object" else self._socket.get_extra_info(name, default)
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self._socket.set_write_buffer_limits(high, low)
+
+    def get_write_buffer_size(self) -> int:
+        """Return the number of encrypted bytes that wait to be sent."""
+        return self._socket.get_write_buffer_size()
+
+    # --- private ----------------------------------------------------------------------------------------------
+
+    def _deliver(self) -> None:
+        """Decrypt the received bytes, and pass on as many at once as the client connection has room for."""
+        client, incoming = self._client, self._incoming
+        decrypt = self._tls.read
+        left = True
+        try:
+            while left and self._reading and not self._closing:
+                buffer = client.get_buffer(-1)
+                size, filled, ended = len(buffer), 0, False
+                try:
+                    while left and filled < size:
+                        nbytes = decrypt(size, buffer[filled:] if filled else buffer)
+                        filled += nbytes
+                        ended = not nbytes
+                        left = not ended and bool(incoming.pending or self._tls.pending())
+                except ssl.SSLWantReadError:
+                    left = False  # the rest of a record is missing
+                if filled:
+                    client.buffer_updated(filled)
+                if ended:
+                    self.close()
+        except ssl.SSLError:
+            self._send()
+            self.abort()
+            return
+        if self._outgoing.pending:  # a response of TLS itself, for example to a new key
+            self._send()
+
+    def _send(self) -> None:
+        if self._outgoing.pending:
+            self._socket.write(self._outgoing.read())

@@ -1,0 +1,1 @@
+"""The HTTP port: metrics, health probes and the way to the console."""

@@ -1,0 +1,222 @@
+"""The public keys that verify the tokens of OAUTHBEARER: a JSON Web Key Set (RFC 7517) from a URL or a file, cached.
+
+The keys are loaded again after an hour, and as soon as a token names an unknown key, but for that reason at most once a
+minute. If this fails, the old keys stay in use. If there are none yet, because the server was unavailable when the
+worker started, `run` tries again until it has them. Loading runs in a thread and has limits for time and size.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import ssl
+import threading
+import time
+import urllib.request
+from collections.abc import Callable
+from concurrent.futures import Future
+from http.client import HTTPException
+from typing import TYPE_CHECKING, Any, TypeVar
+from urllib.error import HTTPError, URLError
+
+import anyio
+from jwt import PyJWK, PyJWTError
+
+from redbroker.pem import client_context
+from redbroker.timeouts import timeout
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from jwt.algorithms import AllowedPublicKeys
+
+__all__ = ["KeySet", "KeysUnavailable", "ServerUnavailable", "download", "read_file"]
+
+log = logging.getLogger("redbroker.broker.sasl.jwks")
+
+T = TypeVar("T")
+
+BYTES_MAX = 1_048_576
+TIMEOUT_S = 5.0
+REFRESH_S, EARLY_REFRESH_S = 3_600.0, 60.0
+RETRY_S = 10.0
+"""How often the worker tries to load the first keys."""
+CERTIFICATE_EXPIRED = 10
+"""X509_V_ERR_CERT_HAS_EXPIRED of OpenSSL."""
+
+PUBLIC = {"RSA": ("kty", "n", "e"), "EC": ("kty", "crv", "x", "y"), "OKP": ("kty", "crv", "x")}
+"""The public parts of the asymmetric key types. Secret keys (type "oct") are not accepted."""
+
+
+class KeysUnavailable(Exception):
+    """The key set cannot be loaded. The message has the reason."""
+
+
+class ServerUnavailable(KeysUnavailable):
+    """The server of the key set cannot be reached, or has a fault. The settings may be right."""
+
+
+class KeySet:
+    """The keys of the token issuer, by key id. `load` returns the JSON text; it runs in a thread and may block."""
+
+    def __init__(self, load: Callable[[], bytes], clock: Callable[[], float] = time.monotonic) -> None:
+        self._load = load
+        self._clock = clock
+        self._keys: dict[str | None, AllowedPublicKeys] = {}
+        self._refresh_at = self._early_refresh_at = 0.0
+        self._loading: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """Load the keys for the first time. Raises `KeysUnavailable`."""
+        self._keys = await self._loaded()
+        self._refresh_at = self._clock() + REFRESH_S
+
+    async def run(self) -> None:
+        """Load the keys if `start` could not. Return as soon as there are some."""
+        while not self._keys:
+            await anyio.sleep(RETRY_S)
+            await self._refresh()
+
+    def __bool__(self) -> bool:
+        """Return True if there are keys."""
+        return bool(self._keys)
+
+    async def find(self, key_id: str | None) -> AllowedPublicKeys | None:
+        """Return the key with this id, or None. If the id is None, return the only key, if there is one."""
+        now, unknown = self._clock(), key_id is not None and key_id not in self._keys
+        early = unknown and now >= self._early_refresh_at
+        if early:
+            self._early_refresh_at = now + EARLY_REFRESH_S
+        if early or now >= self._refresh_at or (unknown and self._loading):
+            await self._refresh()
+        if key_id is None and len(self._keys) == 1:
+            return next(iter(self._keys.values()))
+        return self._keys.get(key_id)
+
+    async def _refresh(self) -> None:
+        """Load the keys once for all logins that wait, and return after `TIMEOUT_S` at the latest."""
+        if self._loading is None:
+            self._refresh_at = self._clock() + EARLY_REFRESH_S  # after an error; a success sets a later time
+            self._loading = asyncio.create_task(self._replace_keys())
+        await asyncio.wait([self._loading], timeout=TIMEOUT_S)
+
+    async def _replace_keys(self) -> None:
+        first = not self._keys
+        try:
+            self._keys = await self._loaded()
+            self._refresh_at = self._clock() + REFRESH_S
+            if first:
+                log.info("The keys for OAUTHBEARER are loaded. Clients can log in with tokens.")
+        except KeysUnavailable as reason:
+            effect = "Tokens are still rejected" if first else "The old ones stay in use"
+            log.warning("The keys for OAUTHBEARER cannot be loaded: %s. %s.", reason, effect)
+        finally:
+            self._loading = None
+
+    async def _loaded(self) -> dict[str | None, AllowedPublicKeys]:
+        try:
+            async with timeout(2 * TIMEOUT_S):  # `download` has a limit for each step, but not for all
+                return await in_daemon_thread(lambda: parse(self._load()))
+        except TimeoutError as error:
+            raise ServerUnavailable(explain(error)) from None
+        except (OSError, HTTPException, ValueError) as error:
+            raise KeysUnavailable(explain(error)) from None
+
+
+def explain(error: Exception) -> str:
+    """Return why the keys cannot be loaded, without the URL."""
+    reason = error.reason if type(error) is URLError else error
+    if isinstance(reason, ssl.SSLCertVerificationError):
+        return f"{reason.verify_message}; fix: set oauth_tls_ca_file to the CA certificates of the server"
+    return getattr(reason, "strerror", None) or str(reason) or "it took too long"
+
+
+def is_fault_of_server(error: Exception) -> bool:
+    """Return True if a request failed although the settings may be right."""
+    if isinstance(error, HTTPError):
+        return error.code >= 500 or error.code in (408, 429)
+    reason = error.reason if isinstance(error, URLError) else error
+    if isinstance(reason, ssl.SSLCertVerificationError):
+        return reason.verify_code == CERTIFICATE_EXPIRED
+    return isinstance(reason, OSError)
+
+
+async def in_daemon_thread(work: Callable[[], T]) -> T:
+    """Return what `work` returns. A worker can stop meanwhile; it would wait for the threads of `asyncio.to_thread`."""
+    result: Future[T] = Future()
+
+    def run() -> None:
+        result.set_running_or_notify_cancel()
+        try:
+            result.set_result(work())
+        except Exception as error:
+            result.set_exception(error)
+
+    threading.Thread(target=run, name="load JWKS", daemon=True).start()
+    return await asyncio.wrap_future(result)
+
+
+def parse(text: bytes) -> dict[str | None, AllowedPublicKeys]:
+    """Return the keys for signatures by key id. Raises `ValueError` if there is none. Unknown types are skipped."""
+    try:
+        members = list(json.loads(text)["keys"])
+    except (ValueError, LookupError, TypeError, RecursionError):
+        raise ValueError("it is not a JSON Web Key Set") from None
+    keys: dict[str | None, AllowedPublicKeys] = {}
+    for each in members:
+        try:
+            key_id, use = each.get("kid"), each.get("use", "sig")
+            public = PyJWK({name: each[name] for name in PUBLIC[each["kty"]]})
+        except (PyJWTError, LookupError, TypeError, AttributeError):
+            continue  # for example a secret key, or another curve
+        if use == "sig" and isinstance(key_id, str | None):
+            keys.setdefault(key_id, public.key)
+    if not keys:
+        raise ValueError("it has no RSA, EC or Ed25519 key for signatures")
+    return keys
+
+
+def read_file(path: Path) -> bytes:
+    """Return the content of a key set file. Raises `OSError` or `ValueError`."""
+    with path.open("rb") as file:
+        return _limited(file.read(BYTES_MAX + 1))
+
+
+def download(url: str, ca_file: Path | None) -> bytes:
+    """Return the body of a response to GET. Redirects are errors.
+
+    Raises `ServerUnavailable`, or for wrong settings `OSError`, `HTTPException` or `ValueError`.
+    """
+    tls = urllib.request.HTTPSHandler(context=client_context("oauth_tls_ca_file", ca_file))
+    handlers = [tls, _NoRedirects()]
+    if url.startswith("http:"):  # on loopback, where no proxy is needed
+        handlers.append(urllib.request.ProxyHandler({}))
+    opener = urllib.request.build_opener(*handlers)
+    ends = time.monotonic() + TIMEOUT_S
+    request = urllib.request.Request(url, headers={"Accept": "application/json"})
+    received = b""
+    try:
+        with opener.open(request, timeout=TIMEOUT_S) as body:
+            while len(received) <= BYTES_MAX and (part := body.read1(65_536)):
+                received += part
+                if time.monotonic() > ends:
+                    raise TimeoutError(f"the response took more than {TIMEOUT_S:.0f} s")
+    except OSError as error:
+        if is_fault_of_server(error):
+            raise ServerUnavailable(explain(error)) from None
+        raise
+    return _limited(received)
+
+
+def _limited(text: bytes) -> bytes:
+    if len(text) > BYTES_MAX:
+        raise ValueError(f"it has more than {BYTES_MAX:,} bytes")
+    return text
+
+
+class _NoRedirects(urllib.request.HTTPRedirectHandler):
+    """A redirect could lead to a server without TLS."""
+
+    def redirect_request(self, *_: Any) -> None:
+        return None

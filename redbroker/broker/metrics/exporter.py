@@ -1,0 +1,290 @@
+"""The metrics that a worker exports: its own counts, and the state of partitions, groups and Redis.
+
+One worker exports each part of the cluster's state: the leader a partition, the coordinator a group, the controller the
+totals. Redis masters are spread over the workers in the same way. So `sum()` over all workers is correct. When a leader
+moves, a series can appear twice or be missing for `metrics_age_ms`.
+
+The state is read from Redis by scrapes only, and cached for `metrics_age_ms`. If Redis does not respond within
+`metrics_timeout_ms`, or is unreachable, the scrape returns the last known state and `redbroker_redis_up 0`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import platform
+import re
+import time
+from collections import Counter
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from redbroker.broker.metrics.cluster import write_groups, write_janitor, write_partitions, write_transactions
+from redbroker.broker.metrics.quorum import write_kafka_health, write_quorum
+from redbroker.broker.metrics.redis import replica_offsets, write_masters
+from redbroker.broker.metrics.tier import write_tier, write_tiered_partitions
+from redbroker.engine.keys import PartitionKeys
+from redbroker.engine.log.log import values
+from redbroker.engine.slots import key_slot
+from redbroker.engine.storage_url import free_disk_bytes
+from redbroker.engine.tier.status import tier_status
+from redbroker.errors import KafkaError
+from redbroker.machines.transaction import Transaction
+from redbroker.metrics import Text, labelled
+from redbroker.types import TopicPartition, portions
+
+if TYPE_CHECKING:
+    from redbroker.broker.request_context import Broker
+    from redbroker.engine import Engine
+    from redbroker.engine.cluster.status import MasterStatus
+    from redbroker.engine.cluster.topic import Topic
+    from redbroker.machines.quorum.report import QuorumReport
+
+__all__ = ["Exporter"]
+
+log = logging.getLogger("redbroker.broker.exporter")
+
+TRANSACTIONS_AT_ONCE = 100
+VOTERS_SHARE = 0.25
+NUMBERS = re.compile(r"[0-9a-f-]{8,}|\d+")
+"""Numbers, times and UUIDs."""
+"""How much of `metrics_timeout_ms` a voter that does not respond can take."""
+
+
+class Exporter:
+    """Creates the text for scrapes of one worker."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._quorum = b""
+        self._masters = b""
+        self._state = b""
+        self._restarts: dict[str, tuple[str, int]] = {}  # by master: its last `run_id`, and how often that has changed
+        self._cached_s = float("-inf")
+        self._up = False
+        self._reading: asyncio.Task[None] | None = None
+
+    async def text(self) -> bytes:
+        """All metrics. Never fails, and waits at most `metrics_timeout_ms`."""
+        settings = self._broker.settings
+        if time.monotonic() - self._cached_s >= settings.metrics_age_ms / 1000:
+            if self._reading is None:
+                self._reading = asyncio.create_task(self._read())
+            done, _ = await asyncio.wait({self._reading}, timeout=settings.metrics_timeout_ms / 1000)
+            if not done:
+                self._up = False
+        return self._broker.metrics.text() + self._own() + self._quorum + self._masters + self._state
+
+    def close(self) -> None:
+        """Cancel a read from Redis."""
+        if self._reading is not None:
+            self._reading.cancel()
+
+    def _own(self) -> bytes:
+        from importlib.metadata import version  # a slow import, which only scrapes need
+
+        text, broker = Text(), self._broker
+        info = labelled(
+            version=version("redbroker"), python=platform.python_version(), node_id=broker.node_id,
+            rack=broker.settings.rack or "",
+        )  # fmt: skip
+        text.family("redbroker_worker_info", "gauge", "Version, node id and rack of the worker.", [(info, 1)])
+        text.family("redbroker_redis_up", "gauge", "1 if all Redis masters responded.", [("", int(self._up))])
+        losses = [("", broker.engine.topics.losses)]
+        text.family("redbroker_redis_losses_total", "counter", "How often Redis has lost all topics.", losses)
+        if self._cached_s > 0:
+            age_s = time.monotonic() - self._cached_s
+            text.family("redbroker_observation_age_seconds", "gauge", "Age of the Redis metrics.", [("", age_s)])
+        rebalances = list(broker.engine.groups.rebalances.items())[: broker.settings.metrics_groups_max]
+        text.family(
+            "redbroker_group_rebalances_total", "counter", "Rebalances that this worker has started.",
+            [(labelled(group=name), count) for name, count in rebalances],
+        )  # fmt: skip
+        text.family(
+            "redbroker_transactions_ended_total", "counter", "Transactions that this worker has ended.",
+            [(labelled(result=result), count) for result, count in broker.engine.transactions.ended.items()],
+        )  # fmt: skip
+        text.family(
+            "redbroker_redis_restarts_total", "counter", "Restarts of a master, or other servers at its address.",
+            [(labelled(node=at), count) for at, (_, count) in self._restarts.items()],
+        )  # fmt: skip
+        broker.engine.storage.stats.write(text)
+        broker.quotas.write(text)
+        if ends := broker.engine.workers.certificates():
+            first = min(ends, key=lambda address: ends[address])
+            text.family(
+                "redbroker_workers_certificate_expiry_timestamp_seconds", "gauge",
+                "When the first TLS certificate of all workers expires, in Unix time.",
+                [(labelled(worker=first), ends[first])],
+            )  # fmt: skip
+        write_janitor(text, broker.engine.janitor.stats)
+        write_tier(text, broker.engine.tier, kafka_names=broker.settings.metrics_kafka_names)
+        broker.audit.write_metrics(text)
+        return text.encode()
+
+    async def _read(self) -> None:
+        engine, settings = self._broker.engine, self._broker.settings
+        try:
+            report = await engine.storage.ask_voters(settings.metrics_timeout_ms * VOTERS_SHARE / 1000)
+            if report is not None:
+                text = Text()
+                write_quorum(text, report, kafka_names=settings.metrics_kafka_names)
+                self._quorum = text.encode()
+            masters, rejections = await asyncio.gather(engine.status.masters(), engine.storage.rejections())
+            self._up = all(masters.values())
+            self._count_restarts(masters)
+            led = led_partitions(engine)
+            self._masters = await masters_text(self._broker, masters, report, led, rejections)
+            if any(masters.values()):  # otherwise the last known state stays
+                self._state = await read_state(self._broker, led)
+                self._cached_s = time.monotonic()
+        except KafkaError as error:
+            self._up = False
+            log.debug("The metrics of Redis could not be read: %s", error)
+        except Exception:
+            self._up = False
+            log.exception("The metrics of Redis could not be read.")
+        finally:
+            self._reading = None
+
+    def _count_restarts(self, masters: Mapping[str, MasterStatus | None]) -> None:
+        """A server that exits again and again responds in between, and its uptime can be 0 each time."""
+        known, self._restarts = self._restarts, {}
+        for address, master in masters.items():
+            run_id, count = known.get(address, ("", 0))
+            found = run_id if master is None else master.info.get("run_id", "")
+            self._restarts[address] = found, count + (run_id not in ("", found))
+
+
+def led_partitions(engine: Engine) -> list[tuple[Topic, int]]:
+    """The partitions that this worker leads."""
+    workers = engine.workers
+    if workers.node_id < 0 or not workers.live():
+        return []
+    return [
+        (topic, number)
+        for topic in engine.topics.all().values()
+        for number in range(topic.partitions)
+        if workers.leader(topic.name, number).node_id == workers.node_id
+    ]
+
+
+async def masters_text(
+    broker: Broker,
+    masters: Mapping[str, MasterStatus | None],
+    report: QuorumReport | None,
+    led: Sequence[tuple[Topic, int]],
+    rejections: Mapping[str, str],
+) -> bytes:
+    """The metrics of the Redis masters that this worker exports. `rejections`: see `Storage.rejections`."""
+    engine, text = broker.engine, Text()
+    workers = engine.workers
+    if workers.node_id < 0 or not workers.live():
+        return b""
+    in_sync = {} if report is None else {shard.master: shard.in_sync for shard in report.state.shards}
+    counted = [
+        (labelled(node=at), len(in_sync[at]) - 1 if at in in_sync else engine.durability.replicas(slot))
+        for at, slot in engine.storage.slots().items()
+    ]
+    text.family("redbroker_redis_replicas_counted", "gauge", "Replicas that acks=all waits for by default.", counted)
+    owned = [address for address in masters if workers.coordinator(f"redis:{address}").node_id == workers.node_id]
+    write_masters(text, masters, owned, rejections)
+    if (free := await free_disk_bytes(broker.settings.storage_url)) is not None:
+        samples = [(labelled(node=at), free) for at in owned]
+        text.family("redbroker_redis_disk_free_bytes", "gauge", "Free space on the disk of embedded Valkey.", samples)
+    if broker.settings.metrics_kafka_names:
+        write_kafka_health(text, copies_of(led, engine, masters, in_sync), is_controller=is_controller(engine))
+    return text.encode()
+
+
+def copies_of(
+    led: Iterable[tuple[Topic, int]],
+    engine: Engine,
+    masters: Mapping[str, MasterStatus | None],
+    in_sync: Mapping[str, Container[str]],
+) -> Iterator[tuple[int, int, int]]:
+    """The copies of each partition; see `write_kafka_health`.
+
+    `in_sync`: the copies that the voters keep in sync, by master. Otherwise all connected replicas are in sync.
+    """
+    present = {
+        at: 1 + sum(at not in in_sync or replica in in_sync[at] for replica in replica_offsets(master.info))
+        for at, master in masters.items()
+        if master is not None
+    }
+    for topic, number in led:
+        key = PartitionKeys(engine.settings.key_prefix, TopicPartition(topic.name, number)).log
+        slot = key_slot(key)
+        required = engine.durability.copies(topic, slot)
+        yield present.get(str(engine.storage.master_of(key)), 0), 1 + engine.durability.replicas(slot), required
+
+
+def is_controller(engine: Engine) -> bool:
+    """Whether this worker is the controller."""
+    return engine.workers.controller().node_id == engine.workers.node_id
+
+
+def different(names: list[str], most: int) -> list[str]:
+    """Return at most so many names. Those that differ only in numbers take turns with the others.
+
+    So who uses a new name for each run does not leave the others without metrics.
+    """
+    if len(names) <= most:
+        return names
+    turns = Counter[str]()
+
+    def turn(name: str) -> int:
+        alike = NUMBERS.sub("", name)
+        turns[alike] += 1
+        return turns[alike]
+
+    return sorted(names, key=turn)[:most]
+
+
+async def read_state(broker: Broker, led: Sequence[tuple[Topic, int]]) -> bytes:
+    """Read the partitions and groups that this worker exports, and return their metrics."""
+    engine, settings = broker.engine, broker.settings
+    workers, text = engine.workers, Text()
+    own = workers.node_id
+    if own < 0 or not workers.live():
+        return b""
+    groups = [name for name in list(engine.groups.listed.summaries) if workers.coordinator(name).node_id == own]
+    ids = list(engine.transactions.maintained)
+    excess = {
+        "partitions": max(0, len(led) - settings.metrics_partitions_max),
+        "groups": max(0, len(groups) - settings.metrics_groups_max),
+        "transactional ids": max(0, len(ids) - settings.metrics_groups_max),
+    }
+    led, groups = led[: settings.metrics_partitions_max], different(groups, settings.metrics_groups_max)
+    partitions = await engine.status.partitions(led)
+    write_partitions(text, led, partitions, own, kafka_names=settings.metrics_kafka_names)
+    tiered = [each for each in led if each[0].tiered]
+    states = await tier_status(engine.storage, settings, tiered)
+    write_tiered_partitions(text, tiered, states, settings, kafka_names=settings.metrics_kafka_names)
+    await asyncio.sleep(0)
+    lags = await engine.lags.read(groups, partitions_max=settings.metrics_partitions_max)
+    readable = {name: each for name, each in zip(groups, lags, strict=True) if not isinstance(each, KafkaError)}
+    write_groups(text, readable, kafka_names=settings.metrics_kafka_names)
+    write_transactions(text, await open_transactions(engine, different(ids, settings.metrics_groups_max)))
+    text.family(
+        "redbroker_metrics_left_out", "gauge", "Partitions, groups and others without metrics, because of the limits.",
+        [(labelled(kind=kind), count) for kind, count in excess.items()],
+    )  # fmt: skip
+    if is_controller(engine):
+        text.family("redbroker_workers", "gauge", "Live workers.", [("", len(workers.live()))])
+        missing = [("", len(await workers.missing()))]
+        text.family("redbroker_workers_missing", "gauge", "Workers that have ended, but were not stopped.", missing)
+        text.family("kafka_brokers", "gauge", "Live workers.", [("", len(workers.live()))])
+        text.family("redbroker_topics", "gauge", "Topics.", [("", len(engine.topics.all()))])
+        text.family("redbroker_groups", "gauge", "Groups.", [("", len(engine.groups.listed.summaries))])
+    return text.encode()
+
+
+async def open_transactions(engine: Engine, names: Sequence[str]) -> list[float]:
+    """For how many seconds each open transaction of these transactional ids has been open."""
+    found = []
+    for some in portions(names, TRANSACTIONS_AT_ONCE):
+        for name, known in zip(some, await values(map(engine.transactions.get, some)), strict=True):
+            if isinstance(known, Transaction) and known.is_open:
+                found.append(known.open_ms(engine.transactions.now_ms(name)) / 1000)
+    return found

@@ -1,0 +1,82 @@
+"""What DescribeGroups, ConsumerGroupDescribe and ShareGroupDescribe have in common.
+
+The size of a response is limited to `fetch_bytes_max`. Groups beyond the limit are INVALID_REQUEST. The client can then
+ask for fewer groups.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+from uuid import UUID
+
+from redbroker.broker.authorizer import ResourceType, Right
+from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.admin import in_turns
+from redbroker.broker.requests.groups import rejected_groups
+from redbroker.errors import ErrorCode, KafkaError
+from redbroker.machines.assigned_group import AssignedGroup
+from redbroker.machines.assignors import Partitions
+from redbroker.machines.reconciliation import partitions_to_json
+from redbroker.types import portions
+from redbroker.wire.schema import Struct
+
+CHUNK = 50
+"""The number of groups that are loaded at a time. The metadata of a group's members may take megabytes."""
+TOO_LARGE = KafkaError(ErrorCode.INVALID_REQUEST, "The response would be too large. Ask for fewer groups at a time.")
+
+
+async def described_groups(
+    names: Sequence[str], ctx: RequestContext, describe: Callable[[str, Any], Any],
+    rejected: Callable[[str, KafkaError], Any], nbytes: Callable[[Any], int], *, operations: bool,
+) -> list[Any]:  # fmt: skip
+    """Return an entry for each group, with its authorized operations if `operations`.
+
+    `describe` returns the entry of a group (None: there is none), or raises a KafkaError. `rejected` returns the entry
+    of an error, and `nbytes` the approximate size of an entry.
+    """
+    entries: list[Any] = []
+    remaining_bytes = ctx.settings.fetch_bytes_max
+    async for chunk in in_turns(portions(list(dict.fromkeys(names)), CHUNK)):
+        errors = dict.fromkeys(chunk, TOO_LARGE)
+        if remaining_bytes > 0:
+            errors = await rejected_groups(ctx, Right.DESCRIBE_GROUP, chunk)
+        accepted = [name for name in chunk if name not in errors]
+        groups = dict(zip(accepted, await ctx.engine.groups.describe(accepted), strict=True))
+        for name in chunk:
+            found = errors.get(name) or groups[name]
+            try:
+                entry = rejected(name, found) if isinstance(found, KafkaError) else describe(name, found)
+            except KafkaError as error:
+                entry = rejected(name, error)
+            if operations and not entry.error_code:
+                entry.authorized_operations = ctx.authorized_operations(ResourceType.GROUP, name)
+            remaining_bytes -= nbytes(entry)
+            entries.append(entry)
+    return entries
+
+
+def require_group(name: str, group: Any, wanted: str, ctx: RequestContext) -> None:
+    """Raise an error if there is no group of this type, or if the client may not describe all of its topics."""
+    if group is None or group.type != wanted:
+        message = f"Group {name} is not a {wanted} group." if group else f"Group {name} not found."
+        raise KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, message)
+    if isinstance(group, AssignedGroup) and not all(ctx.allows(Right.DESCRIBE_TOPIC, topic) for topic in group.topics):
+        message = "The group uses topics that the client may not describe."
+        raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, message)
+
+
+def assignment_of(
+    response: Struct, field: str, partitions: Partitions, topic_names: Mapping[str, str] | None = None
+) -> Any:
+    """Return a `field` of a response with these partitions, without those of unknown topics if it contains names."""
+    TopicPartitions = response.struct(f"{field}.topic_partitions")
+    entries = [
+        TopicPartitions(topic_id=UUID(topic), partitions=numbers)
+        for topic, numbers in partitions_to_json(partitions).items()
+        if topic_names is None or topic in topic_names
+    ]
+    if topic_names is not None:
+        for entry in entries:
+            entry.topic_name = topic_names[entry.topic_id.hex]
+    return response.struct(field)(topic_partitions=entries)

@@ -1,0 +1,1 @@
+"""What a worker keeps in its memory between requests."""

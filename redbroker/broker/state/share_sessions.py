@@ -1,0 +1,157 @@
+"""Share sessions (KIP-932): what a worker knows about a member of a share group that fetches from it.
+
+    epoch   meaning
+     0      begins a session; an older one of the member ends
+     n > 0  the next request of the session: 1, 2, … 2^31-1, 1, …
+    -1      ends the session
+
+ShareFetch and ShareAcknowledge have the same session and count its epoch together. Sessions are only in the memory of
+one worker. If a member moves to another worker, it receives SHARE_SESSION_NOT_FOUND once, and begins a new session.
+
+When a session ends, or its client disconnects, the records that the member has acquired are released. If the worker
+dies, this happens when their locks end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Iterable
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from redbroker.engine.cluster.creators import CREATOR, limit_for
+from redbroker.engine.shares.reader import ShareReader, ShareRules
+from redbroker.engine.shares.shares import AT_ONCE
+from redbroker.errors import ErrorCode, KafkaError
+from redbroker.machines.share_group import ShareGroup
+from redbroker.types import portions
+
+if TYPE_CHECKING:
+    from redbroker.broker.state.connection_state import ConnectionState
+    from redbroker.engine import Engine
+
+log = logging.getLogger("redbroker.broker.share_sessions")
+
+BEGIN, END = 0, -1
+EPOCH_MAX = 2**31 - 1
+
+Partition = tuple[UUID, int]
+
+
+class ShareSession:
+    """A member's session. `partitions` are those that it reads, in the order in which they are served.
+
+    The member may have locked records of the partitions in `holding`.
+    """
+
+    __slots__ = ("connection", "epoch", "group", "holding", "member", "partitions", "reader", "user")
+
+    def __init__(self, engine: Engine, group: str, member: str, connection: ConnectionState, user: str) -> None:
+        self.group, self.member, self.connection, self.user = group, member, connection, user
+        self.epoch = 1
+
+        async def exists() -> bool:
+            await engine.topics.reload()  # its newest configs say where it begins
+            return isinstance(await engine.groups.get(group), ShareGroup)
+
+        self.partitions: dict[Partition, None] = {}
+        self.holding: set[Partition] = set()
+        self.reader = ShareReader(
+            engine.shares,
+            engine.log,
+            group,
+            member,
+            lambda: ShareRules.of(engine.topics.configs.group_settings(group)),
+            engine.dead_letters.copy,
+            recent=True,
+            exists=exists,
+        )
+
+    def change(self, added: Iterable[Partition], removed: Iterable[Partition], most: int) -> None:
+        """Change the partitions. Raises INVALID_REQUEST if there are more than `most`."""
+        self.partitions |= dict.fromkeys(added)
+        for each in removed:
+            self.partitions.pop(each, None)
+        if len(self.partitions) > most:
+            self.partitions.clear()
+            message = f"A share session cannot have more than {most:,} partitions. So many exist."
+            raise KafkaError(ErrorCode.INVALID_REQUEST, message)
+
+    def served(self, partitions: Iterable[Partition]) -> None:
+        """The member has received records of these partitions. Next time, the others come first."""
+        for each in partitions:
+            self.holding.add(each)
+            if each in self.partitions:
+                del self.partitions[each]
+                self.partitions[each] = None
+
+
+class ShareSessions:
+    """All share sessions of one worker, at most `sessions_max`. One client has at most a quarter of them.
+
+    If one user has them all, others still have the reserve of `limit_for`.
+    """
+
+    def __init__(self, engine: Engine, sessions_max: int) -> None:
+        self.sessions_max = sessions_max
+        self._engine = engine
+        self._sessions: dict[tuple[str, str], ShareSession] = {}
+        self._releasing: set[asyncio.Task[None]] = set()
+
+    def __len__(self) -> int:
+        return len(self._sessions)
+
+    def begin(self, group: str, member: str, connection: ConnectionState) -> ShareSession:
+        """Begin a session. Raises SHARE_SESSION_LIMIT_REACHED."""
+        self._sessions.pop((group, member), None)
+        user, super_user = CREATOR.get()
+        own = sum(each.connection is connection for each in self._sessions.values())
+        of_user = sum(each.user == user for each in self._sessions.values())
+        most = limit_for(self.sessions_max, of_user, super_user=super_user)
+        if len(self._sessions) >= most or own * 4 > self.sessions_max:
+            message = (
+                f"This worker has {len(self._sessions)} share sessions, {of_user} of {user} and {own} of this client."
+                " fix: increase share_sessions_max."
+            )
+            raise KafkaError(ErrorCode.SHARE_SESSION_LIMIT_REACHED, message)
+        session = self._sessions[group, member] = ShareSession(self._engine, group, member, connection, user)
+        connection.at_end = lambda: self._disconnected(connection)
+        return session
+
+    def advance(self, group: str, member: str, epoch: int) -> ShareSession:
+        """The session of a request that does not begin one. Raises KafkaError if there is none with this epoch."""
+        session = self._sessions.get((group, member))
+        if session is None:
+            raise KafkaError(ErrorCode.SHARE_SESSION_NOT_FOUND, "This worker has no session of the member.")
+        if epoch != END:
+            if epoch != session.epoch:
+                raise KafkaError(
+                    ErrorCode.INVALID_SHARE_SESSION_EPOCH, f"The session has epoch {session.epoch}, not {epoch}."
+                )
+            session.epoch = session.epoch + 1 if session.epoch < EPOCH_MAX else 1
+        return session
+
+    async def end(self, session: ShareSession) -> None:
+        """End a session, and release what the member has acquired."""
+        if self._sessions.get((session.group, session.member)) is session:
+            del self._sessions[session.group, session.member]
+        await self.release(session, {*session.partitions, *session.holding})
+
+    async def release(self, session: ShareSession, partitions: Collection[Partition]) -> None:
+        """Release what the member has acquired in these partitions."""
+        session.holding.difference_update(partitions)
+        topics, shares = self._engine.topics, self._engine.shares
+        known = [(topic, number) for topic_id, number in partitions if (topic := topics.by_id(topic_id))]
+        read = [shares.of(topic, number, session.group) for topic, number in known if 0 <= number < topic.partitions]
+        for some in portions(read, AT_ONCE):
+            try:
+                await asyncio.gather(*(each.release_member(session.member) for each in some))
+            except KafkaError as error:  # the locks end by themselves
+                log.info("Records of a member of group %r could not be released: %s", session.group, error)
+
+    def _disconnected(self, connection: ConnectionState) -> None:
+        for session in [each for each in self._sessions.values() if each.connection is connection]:
+            task = asyncio.create_task(self.end(session))
+            self._releasing.add(task)
+            task.add_done_callback(self._releasing.discard)

@@ -1,0 +1,287 @@
+"""Repeated Produce requests, which the worker does not read in full: every response is the same as the long way."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+import uuid
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+import pytest
+
+from redbroker.broker.api import metadata, produce
+from redbroker.broker.repeated.produce import RepeatedProduce
+from redbroker.broker.server import Server, serving
+from redbroker.config import Settings
+from redbroker.engine import Engine
+from redbroker.engine.cluster.topic import Topic
+from redbroker.errors import ErrorCode
+from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
+from redbroker.wire.primitives import to_uvarint
+from redbroker.wire.repeated import compiled
+from redbroker.wire.schema import NULL_UUID
+from tests.support.worker import a_batch, only, request_frame, response_of
+
+if compiled is None:
+    pytest.skip("not compiled: no C compiler or no Python headers", allow_module_level=True)
+
+pytestmark = pytest.mark.anyio
+API = produce.API
+Data, Part = API.request.struct("topic_data"), API.request.struct("topic_data.partition_data")
+NAMES = "orders-a", "orders-b"
+
+
+@pytest.fixture
+async def server(valkey: Any) -> AsyncIterator[Server]:
+    prefix = f"t{uuid.uuid4().hex[:12]}"
+    settings = Settings(
+        storage_url=valkey.url, key_prefix=prefix, port=0, http_port=None, host="127.0.0.1",
+        acls=True, allow_everyone_if_no_acl_found=True,
+    )  # fmt: skip
+    async with Engine.open(settings) as engine:
+        for name in NAMES:
+            await engine.topics.create(name, 2, {"max.message.bytes": "5000"})
+        async with serving(engine, settings) as server:
+            yield server
+
+
+class Client:
+    """Sends requests to the worker. With `fresh`, each request has a new connection, so none is a repetition."""
+
+    def __init__(self, server: Server, name: str, fresh: bool = False) -> None:
+        self.server, self.name, self.fresh = server, name, fresh
+        self.stream: Any = None
+
+    async def produce(
+        self, number: int, version: int, batch: bytes | None, partition: int = 0, acks: int = -1
+    ) -> bytes:
+        [answer] = await self.send(self.frame(number, {partition: batch}, version, acks))
+        return self.without_names(answer)
+
+    def without_names(self, answer: bytes) -> bytes:
+        """Return a response that can be compared with that of another client."""
+        return answer.replace(self.topic.id.bytes, b"topic").replace(self.name.encode(), b"topic")
+
+    @property
+    def topic(self) -> Topic:
+        topic = self.server.engine.topics.get(self.name)
+        assert topic is not None
+        return topic
+
+    def frame(self, number: int, batches: dict[int, bytes | None], version: int = 9, acks: int = -1) -> bytes:
+        """Return a request with one batch for each of these partitions."""
+        parts = [Part(*each) for each in batches.items()]
+        data = Data(self.name, self.topic.id if version >= 13 else NULL_UUID, parts)
+        return request_frame(API, version, number, acks=acks, timeout_ms=1_000, topic_data=[data])
+
+    async def send(self, *frames: bytes) -> list[bytes]:
+        if self.stream is None or self.fresh:
+            self.close()
+            self.stream = await asyncio.open_connection("127.0.0.1", self.server.port)
+        reader, writer = self.stream
+        writer.write(b"".join(len(frame).to_bytes(4, "big") + frame for frame in frames))
+        async with asyncio.timeout(10):
+            return [await reader.readexactly(int.from_bytes(await reader.readexactly(4), "big")) for _ in frames]
+
+    def close(self) -> None:
+        if self.stream is not None:
+            self.stream[1].close()
+
+
+def requests(dice: random.Random) -> Iterator[tuple[bytes | None, int, int]]:
+    """Batches for a producer that does almost everything right: (batch, partition, acks)."""
+    sequence = 0
+    for _ in range(60):
+        kind = dice.choice(
+            ["good"] * 5 + ["idempotent"] * 3 + ["again", "gap", "crc", "large", "gzip", "null", "other"]
+        )
+        batch: bytes | None = a_batch(*[bytes(dice.randrange(200))] * dice.randint(1, 3))
+        if kind in ("idempotent", "again", "gap"):
+            base = sequence + {"idempotent": 0, "again": -1, "gap": 3}[kind]
+            batch = a_batch(b"v", producer_id=7, producer_epoch=0, base_sequence=max(0, base))
+            sequence += kind == "idempotent"
+        elif kind == "crc":
+            batch = a_batch(b"v")[:-1] + b"x"
+        elif kind == "large":
+            batch = a_batch(bytes(6_000))
+        elif kind == "gzip":
+            batch = a_batch(bytes(500), codec="gzip")
+        elif kind == "null":
+            batch = None
+        yield batch, dice.choice((0, 0, 1)) if kind != "other" else 9, dice.choice((1, 1, 1, -1))
+
+
+@pytest.mark.parametrize("version", [3, 5, 8, 9, 12, 13])
+async def test_both_ways_return_the_same_bytes(server: Server, version: int) -> None:
+    repeating, plain = Client(server, NAMES[0]), Client(server, NAMES[1], fresh=True)
+    for number, (batch, partition, acks) in enumerate(requests(random.Random(version))):
+        answers = [await each.produce(number, version, batch, partition, acks) for each in (repeating, plain)]
+        assert answers[0] == answers[1], f"request {number}"
+    repeats = max(connection._learned.repeats for connection in server.connections)
+    assert repeats > 20 if version >= 5 else repeats == 0
+    first, second = (server.metrics.topic(name) for name in NAMES)
+    assert (first.records_in, first.bytes_in) == (second.records_in, second.bytes_in) != (0, 0)
+    for each in (repeating, plain):
+        each.close()
+
+
+async def test_several_requests_at_once_get_the_same_responses(server: Server) -> None:
+    repeating, plain, dice = Client(server, NAMES[0]), Client(server, NAMES[1], fresh=True), random.Random(5)
+    frames: list[list[bytes]] = [[], []]
+    many = [each for _ in range(5) for each in requests(dice)]
+    of_one_producer = [each for each in many if not each[0] or each[0][43] == 255]
+    for number, (batch, partition, _) in enumerate(of_one_producer):  # only its batches keep their order
+        for client, made in zip((repeating, plain), frames, strict=True):
+            made.append(client.frame(number, {partition: batch}))
+    at = 0
+    while at < len(frames[0]):
+        together = dice.randint(1, 20)
+        answers = await repeating.send(*frames[0][at : at + together])
+        for number, answer in enumerate(answers, at):
+            [expected] = await plain.send(frames[1][number])
+            assert repeating.without_names(answer) == plain.without_names(expected), f"request {number}"
+        at += together
+    assert max(connection._learned.repeats for connection in server.connections) > 20
+    first, second = (server.metrics.topic(name) for name in NAMES)
+    assert (first.records_in, first.bytes_in, first.batches_in) == (
+        second.records_in, second.bytes_in, second.batches_in,
+    )  # fmt: skip
+    for each in (repeating, plain):
+        each.close()
+
+
+async def test_other_requests_between_them_keep_their_order(server: Server) -> None:
+    client = Client(server, NAMES[0])
+    wanted = metadata.API.request.struct("topics")(name=NAMES[0])
+    data = [Data(NAMES[0], NULL_UUID, [Part(0, a_batch(b"v"))])]
+    frames, dice = [], random.Random(1)
+    for number in range(300):
+        if dice.random() < 0.03:
+            frames.append(request_frame(metadata.API, 9, number, topics=[wanted]))
+        else:
+            frames.append(request_frame(API, 9, number, acks=-1, timeout_ms=1_000, topic_data=data))
+    answers = [answer for at in range(0, 300, 20) for answer in await client.send(*frames[at : at + 20])]
+    assert [int.from_bytes(answer[:4], "big") for answer in answers] == list(range(300))
+    offsets = [
+        only(response_of(API, 9, answer[4:]), "responses", "partition_responses").base_offset
+        for frame, answer in zip(frames, answers, strict=True) if frame[1] == API.key
+    ]  # fmt: skip
+    assert offsets == list(range(len(offsets)))
+    assert max(connection._learned.repeats for connection in server.connections) > 20
+    client.close()
+
+
+async def test_a_topic_that_is_created_again_gets_the_next_batches(server: Server) -> None:
+    client, topics = Client(server, NAMES[0]), server.engine.topics
+    for number in range(3):
+        await client.produce(number, 9, a_batch(b"old"))
+    await topics.delete(NAMES[0])
+    await topics.create(NAMES[0], 2, {})
+    assert await client.produce(4, 9, a_batch(b"new")) == await Client(server, NAMES[1]).produce(4, 9, a_batch(b"new"))
+    client.close()
+
+
+def result_of(answer: bytes) -> Any:
+    """Return the result of the only partition in a response of version 9."""
+    return only(response_of(API, 9, answer[4:]), "responses", "partition_responses")
+
+
+async def deny(server: Server) -> None:
+    """Deny everyone to write to the first topic."""
+    acl = AclBinding(
+        ResourceType.TOPIC, PatternType.LITERAL, NAMES[0], "User:*", "*", Operation.WRITE, Permission.DENY
+    ).pack()
+    await server.engine.security.change(acls={acl: ""})
+
+
+async def test_a_rejected_request_is_rejected_again(server: Server) -> None:
+    await deny(server)
+    client = Client(server, NAMES[0])
+    for number in range(3):
+        [answer] = await client.send(client.frame(number, {0: a_batch(b"v")}))
+        assert result_of(answer).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
+    client.close()
+
+
+async def test_a_right_that_is_lost_during_the_append_is_not_remembered(server: Server, monkeypatch: Any) -> None:
+    log, client = server.engine.log, Client(server, NAMES[0])
+    submit = log.submit
+
+    def denied_meanwhile(*args: Any, **options: Any) -> Any:
+        [result] = submit(*args, **options)
+
+        async def later() -> Any:
+            outcome = await result
+            await deny(server)
+            return outcome
+
+        return [asyncio.ensure_future(later())]
+
+    monkeypatch.setattr(log, "submit", denied_meanwhile)
+    [answer] = await client.send(client.frame(1, {0: a_batch(b"v")}))
+    assert result_of(answer).error_code == 0
+    monkeypatch.undo()
+    [answer] = await client.send(client.frame(2, {0: a_batch(b"v")}))
+    assert result_of(answer).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
+    client.close()
+
+
+async def test_a_request_waits_for_others_that_have_not_begun(server: Server) -> None:
+    client = Client(server, NAMES[0])
+    await client.send(client.frame(0, {0: a_batch(b"first")}))
+    [connection] = server.connections
+    frames = [client.frame(1, {0: a_batch(b"a"), 1: a_batch(b"a")}), client.frame(2, {0: a_batch(b"b")})]
+    for frame in frames:  # as uvloop and TLS do if the first one has filled its buffer
+        received = len(frame).to_bytes(4, "big") + frame
+        connection.get_buffer(-1)[: len(received)] = received
+        connection.buffer_updated(len(received))
+    reader, _ = client.stream
+    answers = [await reader.readexactly(int.from_bytes(await reader.readexactly(4), "big")) for _ in frames]
+    assert result_of(answers[1]).base_offset == 2
+    client.close()
+
+
+async def test_a_malformed_size_costs_no_time(server: Server) -> None:
+    client = Client(server, NAMES[0])
+    frame = client.frame(0, {0: a_batch(b"v")})
+    await client.send(frame)
+    [connection] = server.connections
+    [repeated] = connection._learned.produces.values()
+    began_s = time.perf_counter()
+    assert repeated.read([frame[: 8 + len(repeated.around)] + b"\xff" * 200_000]) is None
+    assert time.perf_counter() - began_s < 0.1
+    client.close()
+
+
+async def test_a_connection_remembers_no_large_requests(server: Server) -> None:
+    client = Client(server, NAMES[0])
+    frame = client.frame(0, {0: a_batch(b"v")})
+    name_end = 8 + 2 + int.from_bytes(frame[8:10], "big")
+    tagged = b"\1\x7f" + to_uvarint(100_000) + bytes(100_000)  # one unknown field in the header
+    await client.send(frame[:name_end] + tagged + frame[name_end + 1 :])
+    [connection] = server.connections
+    assert not connection._learned.produces
+    client.close()
+
+
+async def test_an_unexpected_error_closes_the_connection(server: Server, monkeypatch: Any) -> None:
+    client = Client(server, NAMES[0])
+    await client.send(client.frame(0, {0: a_batch(b"v")}))
+    monkeypatch.setattr(RepeatedProduce, "response", None)
+    monkeypatch.setattr(asyncio.get_running_loop(), "call_exception_handler", lambda context: None)
+    with pytest.raises(asyncio.IncompleteReadError):
+        await client.send(client.frame(1, {0: a_batch(b"v")}))
+    client.close()
+
+
+async def test_a_worker_that_stops_refuses_repeated_requests_too(server: Server) -> None:
+    """The producer sends the first refused batch to another worker. No later one may be in the log before it."""
+    client, codes = Client(server, NAMES[0]), []
+    for number in range(6):
+        server.broker.leaving = number >= 3
+        [answer] = await client.send(client.frame(number, {0: a_batch(b"v")}))
+        codes.append(only(response_of(API, 9, answer[4:]), "responses", "partition_responses").error_code)
+    assert codes == [ErrorCode.NONE] * 3 + [ErrorCode.NOT_LEADER_OR_FOLLOWER] * 3
+    client.close()

@@ -1,0 +1,62 @@
+"""What the admin APIs share."""
+
+from __future__ import annotations
+
+import anyio
+import anyio.lowlevel
+import pytest
+
+from redbroker.broker.requests.admin import PARALLEL_MAX, for_each, repeated, short_message
+from redbroker.errors import ErrorCode, KafkaError
+
+pytestmark = pytest.mark.anyio
+
+
+async def test_results_are_in_the_order_of_the_items() -> None:
+    async def work(item: int) -> int:
+        await anyio.sleep(0.001 * (item % 3))
+        return -item
+
+    assert await for_each(list(range(50)), work) == [-item for item in range(50)]
+    assert await for_each([], work) == []
+
+
+async def test_the_number_of_parallel_items_is_limited() -> None:
+    now, most = 0, 0
+
+    async def work(item: int) -> None:
+        nonlocal now, most
+        now += 1
+        most = max(most, now)
+        await anyio.lowlevel.checkpoint()
+        now -= 1
+
+    await for_each(list(range(200)), work)
+    assert most == PARALLEL_MAX
+
+
+async def test_other_tasks_run_even_if_the_work_never_waits() -> None:
+    turns, done = 0, False
+
+    async def other() -> None:
+        nonlocal turns
+        while not done:
+            turns += 1
+            await anyio.lowlevel.checkpoint()
+
+    async def work(item: int) -> None:
+        return None
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(other)
+        await for_each(list(range(100_000)), work)
+        done = True
+    assert turns > 100
+
+
+def test_keys_that_occur_twice_are_returned() -> None:
+    assert repeated("abca") == {"a"}
+
+
+def test_a_short_message_fits_into_every_string_field() -> None:
+    assert len(short_message(KafkaError(ErrorCode.INVALID_CONFIG, "é" * 40_000)).encode()) < 2**15
