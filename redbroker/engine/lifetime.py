@@ -10,6 +10,8 @@ from typing import Any
 
 import anyio
 
+from redbroker.background import stop
+
 log = logging.getLogger(__name__)
 
 
@@ -37,9 +39,5 @@ class Lifetime(contextlib.AsyncExitStack):
             if not task.cancelled() and (error := task.exception()):
                 log.error("%s has stopped unexpectedly.", task.get_coro(), exc_info=error)
 
-        async def stop() -> None:
-            task.cancel()
-            await asyncio.wait([task])
-
         task.add_done_callback(ended)
-        self.at_end(stop)
+        self.at_end(lambda: stop(task))

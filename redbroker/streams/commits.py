@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.background import stop
 from redbroker.engine.streams.stored_task import Changes, StoredTask
 from redbroker.streams.delivery import Delivery
 
@@ -121,9 +122,7 @@ class Commits:
     async def cancel(self) -> None:
         """Stop everything. The next owner continues after the last commit."""
         self._delivery.cancel()
-        if self._running is not None:
-            self._running.cancel()
-            await asyncio.gather(self._running, return_exceptions=True)
+        await stop(self._running)
 
     async def _commit(
         self, changes: Changes, entries: list[bytes], delivered: int, positions: Mapping[str, Position]

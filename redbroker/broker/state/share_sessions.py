@@ -20,6 +20,7 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 from uuid import UUID
 
+from redbroker.background import Tasks
 from redbroker.engine.cluster.creators import CREATOR, limit_for
 from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.shares import AT_ONCE
@@ -97,7 +98,7 @@ class ShareSessions:
         self.sessions_max = sessions_max
         self._engine = engine
         self._sessions: dict[tuple[str, str], ShareSession] = {}
-        self._releasing: set[asyncio.Task[None]] = set()
+        self._releasing = Tasks()
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -152,6 +153,4 @@ class ShareSessions:
 
     def _disconnected(self, connection: ConnectionState) -> None:
         for session in [each for each in self._sessions.values() if each.connection is connection]:
-            task = asyncio.create_task(self.end(session))
-            self._releasing.add(task)
-            task.add_done_callback(self._releasing.discard)
+            self._releasing.start(self.end(session))

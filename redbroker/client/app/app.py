@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypedDict, Unpack, overload
 from typing_extensions import TypeVar
 
 from redbroker.arguments import whole_number
+from redbroker.background import stop
 from redbroker.client.app.app_loop import NOT_RUNNING, AppLoop
 from redbroker.client.app.blocking_sends import BlockingApp, BlockingTopic
 from redbroker.client.app.config import AppConfig
@@ -780,10 +781,7 @@ class RedBroker:
         await self.calls.cancel_calls()
 
     async def _stop(self, tasks: list[asyncio.Task[None]]) -> None:
-        for task in tasks:
-            task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
+        await stop(*tasks)
         self.running, self.working, self.streams = [], [], None
 
     def run(self) -> None:

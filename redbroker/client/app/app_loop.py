@@ -22,6 +22,7 @@ from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Any, Literal, Protocol, TypeVar
 
+from redbroker.background import Tasks, stop
 from redbroker.client import blocking
 from redbroker.client.forks import after_fork, check_fork
 from redbroker.errors import ErrorCode, KafkaError
@@ -98,9 +99,7 @@ class SendingApp:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._opening is not None:
-            self._opening.cancel()
-            await asyncio.wait([self._opening])
+        await stop(self._opening)
         running, self._running = self._running, None
         if running is not None:
             await running.__aexit__(kind, error, trace)
@@ -136,7 +135,7 @@ class AppLoop:
         self._changed = threading.Condition()
         self._user: Literal["app", "thread"] | None = None
         self._closing = self._opening = False
-        self._tasks = set[asyncio.Task[Any]]()  # the calls that run
+        self._tasks = Tasks()  # the calls that run
         self._unfinished = 0  # calls that a stop waits for, also those that have not begun to run
         self._failures = 0
         self._error: BaseException | None = None
@@ -183,12 +182,9 @@ class AppLoop:
 
     async def cancel_calls(self) -> None:
         """End the calls that still run. Those whose record has just failed can say so."""
-        if self._tasks:
-            await asyncio.wait(set(self._tasks), timeout=LOOK_S)
-        for task in self._tasks:
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(set(self._tasks), timeout=CANCEL_S)
+        await self._tasks.wait(LOOK_S)
+        self._tasks.cancel()
+        await self._tasks.wait(CANCEL_S)
 
     def stopped(self) -> None:
         """The app has stopped, or could not start."""

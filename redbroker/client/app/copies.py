@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
+from redbroker.backoff import Backoff
 from redbroker.client.app.error_text import LoggedTracebacks, cause_of, line_of
 from redbroker.client.app.retries import Headers, History, headers_after
 from redbroker.client.types import ConsumerRecord, Sent
@@ -53,14 +54,14 @@ async def send_copy(sender: ByteSender, topic: str, record: ConsumerRecord, head
 
     While Redis is unreachable, retry until the caller is cancelled.
     """
-    while True:
-        try:
-            return await sender.send_bytes(topic, record.value, key=record.key, headers=headers)
-        except KafkaError as error:
-            if error.code is not ErrorCode.REQUEST_TIMED_OUT:
-                raise
+
+    def again(error: KafkaError) -> bool:
+        if timed_out := error.code is ErrorCode.REQUEST_TIMED_OUT:
             log.warning("%s is not stored in %s yet, and is sent again: %s", name, topic, error)
-            await asyncio.sleep(SEND_AGAIN_S)
+        return timed_out
+
+    send = partial(sender.send_bytes, topic, record.value, key=record.key, headers=headers)
+    return await Backoff(SEND_AGAIN_S).retry(send, again)
 
 
 async def send_to_dlq(

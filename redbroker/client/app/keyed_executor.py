@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Hashable
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from redbroker.background import stop
 from redbroker.timeouts import timeout
 from redbroker.types import TopicPartition
 
@@ -199,10 +200,7 @@ class KeyedExecutor(Generic[R]):
             self.in_flight -= queue.drop_after(-1)
         late = {task for task, (queue, _) in self._running.items() if queue in removed.values()}
         self._cancelled |= late
-        for task in late:
-            task.cancel()
-        if late:
-            await asyncio.wait(late)
+        await stop(*late)
         for partition in removed:
             self._queues.pop(partition, None)
             self.full.discard(partition)

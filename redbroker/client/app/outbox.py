@@ -16,6 +16,7 @@ import hashlib
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.background import stop
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata, Sent
 from redbroker.engine.shares.delayed import ID_CHARACTERS
 from redbroker.errors import ErrorCode, KafkaError
@@ -205,9 +206,7 @@ class Outbox:
 
     async def close(self) -> None:
         """Stop a running commit."""
-        if self._committing is not None:
-            self._committing.cancel()
-            await asyncio.wait({self._committing})
+        await stop(self._committing)
 
 
 def not_committed() -> KafkaError:

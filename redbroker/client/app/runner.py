@@ -13,6 +13,7 @@ import logging
 from collections.abc import Hashable, Iterable, Mapping
 from typing import Any
 
+from redbroker.background import stop
 from redbroker.client.app import retries
 from redbroker.client.app.commits import SubscriptionCommits
 from redbroker.client.app.copies import Sender
@@ -127,10 +128,7 @@ class SubscriptionRunner(RebalanceListener):
                 for task in done:
                     task.result()
             finally:
-                tasks += self.postponed.values()
-                for task in tasks:
-                    task.cancel()
-                await asyncio.wait(tasks)
+                await stop(*tasks, *self.postponed.values())
                 offsets = await self.executor.close(self.subscription.drain_s)
                 self.processor.close()
                 with contextlib.suppress(KafkaError, TimeoutError):

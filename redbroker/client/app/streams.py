@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from redbroker.background import Tasks, stop
 from redbroker.client.app.stream_failures import StreamFailures
 from redbroker.client.app.stream_topics import has_earlier_version
 from redbroker.client.clock import Clock
@@ -128,9 +129,7 @@ class StreamRunner(RebalanceListener):
                     each.result()
             finally:
                 self._stopping = True
-                for each in work:
-                    each.cancel()
-                await asyncio.wait(work)
+                await stop(*work)
                 await self.on_revoked(consumer.assignment())
 
     def health(self) -> dict[str, Any]:
@@ -372,13 +371,11 @@ class StreamRunner(RebalanceListener):
         if any(each.awaited for each in tasks):
             with contextlib.suppress(KafkaError):
                 is_earlier = await has_earlier_version(self._connection.engine, self.application_id)
-        closing = [asyncio.create_task(each.close(for_earlier_version=is_earlier)) for each in tasks]
-        for each in closing:
-            each.add_done_callback(_closed)
-        if closing:
-            await asyncio.wait(closing, timeout=self.consumer.config.close_timeout_ms / 1000)
-        for each in closing:
-            each.cancel()
+        closing = Tasks()
+        for each in tasks:
+            closing.start(each.close(for_earlier_version=is_earlier)).add_done_callback(_closed)
+        await closing.wait(self.consumer.config.close_timeout_ms / 1000)
+        closing.cancel()
         await asyncio.gather(*(each.abandon() for each in tasks))
         await self._commit_offsets(tasks)
 
@@ -396,11 +393,7 @@ class StreamRunner(RebalanceListener):
         for subtopology, partition in self._tasks_of(partitions):
             self._pause(subtopology, partition)  # the task may keep some of its partitions
             names.append((subtopology.name, partition))
-        running = [self._running.pop(name) for name in names if name in self._running]
-        for each in running:
-            each.cancel()
-        if running:
-            await asyncio.wait(running)
+        await stop(*(self._running.pop(name, None) for name in names))
         return [task for name in names if (task := self.tasks.pop(name, None)) is not None]
 
 

@@ -14,6 +14,7 @@ import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.background import Tasks
 from redbroker.client.consumer.partition_state import UNKNOWN, PartitionState, not_assigned
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import NO_COMMIT, Commit, Committed
@@ -54,7 +55,7 @@ class Commits:
         self._config, self._partitions, self._buffer, self._engine = config, partitions, buffer, engine
         self.membership: Membership | None = None
         """The membership whose epoch commits contain; None if the partitions were assigned without the group."""
-        self._background: set[asyncio.Task[None]] = set()
+        self._background = Tasks()
         self._waiting: tuple[Due, asyncio.Task[None]] | None = None
         """The last background commit, if it has not begun and no other commit was requested since."""
         self.turn = asyncio.Lock()
@@ -82,10 +83,8 @@ class Commits:
             if replaced.keys() <= due.keys() and not (task.done() or task.cancelling()):
                 replaced.update(due)
                 return task
-        task = asyncio.create_task(self._commit_within(due, None))
+        task = self._background.start(self._commit_within(due, None))
         self._waiting = due, task
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
         task.add_done_callback(self._log_failure)
         return task
 
@@ -168,13 +167,11 @@ class Commits:
 
     async def wait_for_background(self) -> None:
         """Wait until all background commits have ended."""
-        if self._background:
-            await asyncio.wait(self._background)
+        await self._background.wait()
 
     def cancel_background(self) -> None:
         """Cancel all background commits."""
-        for task in self._background:
-            task.cancel()
+        self._background.cancel()
 
     # --- inside --------------------------------------------------------------------------------------------------
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 import anyio
 
+from redbroker.background import stop
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.consumer import log_offsets
 from redbroker.client.consumer.assignment import Assignment
@@ -501,7 +502,4 @@ class Consumer:
         task.add_done_callback(lambda _: self._wake())
 
     async def _stop(self, name: str) -> None:
-        task = self._tasks.pop(name, None)
-        if task is not None:
-            task.cancel()
-            await asyncio.wait({task})
+        await stop(self._tasks.pop(name, None))

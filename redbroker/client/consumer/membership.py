@@ -20,6 +20,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING
 from uuid import UUID, uuid4
 
+from redbroker.background import stop
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import HeartbeatResponse
@@ -110,9 +111,7 @@ class Membership:
             unwatch()
             self._ended = True
             self._responded.set()  # no other response will arrive
-            if self._reconciling is not None:
-                self._reconciling.cancel()
-                await asyncio.wait({self._reconciling})
+            await stop(self._reconciling)
 
     async def confirm_session(self) -> None:
         """Return when the session has not expired. Until then, other members may own the partitions."""
@@ -258,9 +257,7 @@ class Membership:
 
     async def _lose_partitions(self) -> None:
         """Remove all partitions, because other members may own them."""
-        if self._reconciling is not None:
-            self._reconciling.cancel()
-            await asyncio.wait({self._reconciling})
+        await stop(self._reconciling)
         lost, self.epoch, self.reconciled = self.owned, 0, False
         self.owned = self.target = NONE
         self._owned_reported = True

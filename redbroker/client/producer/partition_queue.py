@@ -30,6 +30,8 @@ from collections import Counter, deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from redbroker.background import Tasks
+from redbroker.backoff import Backoff
 from redbroker.client.clock import Clock
 from redbroker.client.producer.batch import Batch
 from redbroker.client.producer.buffer_pool import BufferPool
@@ -53,7 +55,6 @@ NO_PRODUCER = -1
 UNKNOWN_OFFSET = -1
 EPOCH_MAX = 32_767
 SEQUENCE_MASK = 0x7FFFFFFF
-DOUBLINGS_MAX = 10
 
 TOPIC_CHANGED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 """Errors after which the topic is looked up again."""
@@ -81,7 +82,7 @@ class ProducerState:
         self.incomplete: dict[Batch, PartitionQueue] = {}
         self.sent: Counter[str] = Counter()
         self.failed: Counter[str] = Counter()
-        self.retries: set[asyncio.Task[None]] = set()
+        self.retries = Tasks()
         self.flushes = 0  # callers for which batches are sent at once, full or not
 
     def new_queue(self, topic: Topic, partition: int) -> PartitionQueue:
@@ -104,8 +105,7 @@ class ProducerState:
 
     def close(self, error: KafkaError) -> None:
         """Stop retrying, and fail every incomplete batch."""
-        for task in self.retries:
-            task.cancel()
+        self.retries.cancel()
         for queue in set(self.incomplete.values()):
             queue.fail_all(error)
 
@@ -135,7 +135,7 @@ class PartitionQueue:
         self._follows_failed = False  # the next batch, whose sequence the log may not expect
         self._failure: KafkaError | None = None  # why batches are sent again
         self._last_error: KafkaError | None = None  # since the last batch was stored
-        self._failures = 0
+        self._backoff = Backoff(self._config.retry_backoff_ms / 1000, self._config.retry_backoff_max_ms / 1000)
         self._throttled = False
         self._expiry_timer = False
         self.update(topic)
@@ -278,7 +278,7 @@ class PartitionQueue:
                 log.warning("Records for %s:%d were lost: %s", self.topic.name, self.partition, result)
         elif isinstance(result, Appended):
             self._accepted = True
-            self._failures, self._last_error = 0, None
+            self._backoff.failures, self._last_error = 0, None
             self._complete(batch, result.base_offset)
         else:
             self._handle_error(batch, result)
@@ -304,7 +304,7 @@ class PartitionQueue:
         if error.code in SEQUENCE_GAP:
             # A batch that was not the oldest may only follow one that is sent again.
             self._restart_sequence |= batch.sent_as_oldest
-            self._failures = 0  # the log responds again
+            self._backoff.failures = 0  # the log responds again
         elif not error.retriable:
             self._fail(batch, error)
         # The error of the oldest batch is the cause; the batches after it are then out of order.
@@ -316,18 +316,13 @@ class PartitionQueue:
         if not self._queue:
             self._resume()
             return
-        retries = self._state.retries
-        task = self._loop.create_task(self._retry())
-        retries.add(task)
-        task.add_done_callback(retries.discard)
+        self._state.retries.start(self._retry())
 
     async def _retry(self) -> None:
         """Pause, check that the topic still exists, fail expired batches, and send the others again."""
-        failure, config = self._failure, self._config
+        failure = self._failure
         assert failure is not None
-        pause_ms = min(config.retry_backoff_max_ms, config.retry_backoff_ms * 2 ** min(self._failures, DOUBLINGS_MAX))
-        await asyncio.sleep(pause_ms / 1000)
-        self._failures += 1
+        await self._backoff.pause()
         if failure.code not in TOPIC_CHANGED or await self._find_topic():
             self._expire(failure)
         self._resume()

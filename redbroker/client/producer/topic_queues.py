@@ -9,6 +9,8 @@ import asyncio
 from time import time_ns
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.background import Tasks
+from redbroker.backoff import Backoff
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.delivery import WHOLE_BATCH, BatchResult, Delivery
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
@@ -97,7 +99,7 @@ class KnownTopics:
         config = state.config
         self.by_name: dict[str, TopicQueues] = {}
         self.outdated = False
-        self.look_ups: set[asyncio.Task[None]] = set()
+        self.look_ups = Tasks()
         self._state, self._topics, self._may_create = state, state.engine.topics, may_create
         self._timeout_s = min(max(config.max_block_ms, LOOK_UP_MS_MIN), config.delivery_timeout_ms) / 1000
         self._pending: dict[str, list[PendingRecord]] = {}
@@ -126,9 +128,7 @@ class KnownTopics:
             raise DeliveryError(ErrorCode.INVALID_TOPIC_EXCEPTION, f"A topic is a str, not {name!r}.", record)
         if name not in self._pending:
             self._pending[name] = []
-            task = loop.create_task(self._look_up(name))
-            self.look_ups.add(task)
-            task.add_done_callback(self.look_ups.discard)
+            self.look_ups.start(self._look_up(name))
         result = BatchResult(loop, name, record.partition)
         self._pending[name].append(PendingRecord(record, nbytes, result))
         return Delivery((result, 0))
@@ -154,17 +154,16 @@ class KnownTopics:
     async def find(self, name: str) -> Topic:
         """Look a topic up in Redis, and create it if that is allowed. Retries while Redis is unreachable."""
         failure = KafkaError(ErrorCode.REQUEST_TIMED_OUT, "Redis has not replied yet.")
+        find = self._topics.ensure if self._may_create else self._topics.find
+
+        def again(error: KafkaError) -> bool:
+            nonlocal failure
+            failure = error
+            return error.retriable
+
         try:
             async with timeout(self._timeout_s):
-                while True:
-                    try:
-                        topic = await (self._topics.ensure(name) if self._may_create else self._topics.find(name))
-                        break
-                    except KafkaError as error:
-                        if not error.retriable:
-                            raise
-                        failure = error
-                        await asyncio.sleep(RETRY_PAUSE_S)
+                topic = await Backoff(RETRY_PAUSE_S).retry(lambda: find(name), again)
         except TimeoutError:
             late = f"Topic {name} was not found within {self._timeout_s:g} s (max_block_ms, delivery_timeout_ms)"
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"{late}; last error: {failure}") from None
@@ -175,8 +174,7 @@ class KnownTopics:
 
     async def flush(self) -> None:
         """Wait until every accepted record is stored or has failed. Call it within `ProducerState.flushing`."""
-        if self.look_ups:
-            await asyncio.wait(self.look_ups)
+        await self.look_ups.wait()
         if incomplete := self._state.incomplete:
             await asyncio.wait([batch.result.waiter(WHOLE_BATCH) for batch in incomplete])
 
@@ -187,8 +185,7 @@ class KnownTopics:
 
     def close(self, error: KafkaError) -> None:
         """Stop all look-ups, and fail the records that wait for them."""
-        for task in self.look_ups:
-            task.cancel()
+        self.look_ups.cancel()
         for name in list(self._pending):
             self._fail_pending(name, error)
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from redbroker.background import Tasks
 from redbroker.client.producer.batch import Batch
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
 from redbroker.engine.log.log import Append, Appended
@@ -46,7 +47,7 @@ class TransactionState(ProducerState):
         super().__init__(of_producer.engine, config, of_producer.pool, of_producer.clock)
         self.sent, self.failed = of_producer.sent, of_producer.failed
         self.name = name
-        self.joins: set[asyncio.Task[int]] = set()
+        self.joins = Tasks()
         self.begun = 0
         self.begin(NO_PRODUCER)
 
@@ -86,9 +87,8 @@ class TransactionState(ProducerState):
         """Add partitions, and the group, to the transaction. Returns its number."""
         self._due.update(partitions)
         if self._joining is None:
-            self._joining = asyncio.create_task(self._join())
-            self.joins.add(self._joining)
-            self._joining.add_done_callback(self._join_ended)
+            self._joining = self.joins.start(self._join())
+            self._joining.add_done_callback(lambda task: task.cancelled() or task.exception())  # its batches have it
         return await asyncio.shield(self._joining)
 
     async def _join(self) -> int:
@@ -102,12 +102,7 @@ class TransactionState(ProducerState):
     async def no_joins(self) -> None:
         """Wait until no request of `join` is running."""
         while self.joins:
-            await asyncio.wait(self.joins)
-
-    def _join_ended(self, task: asyncio.Task[int]) -> None:
-        self.joins.discard(task)
-        if not task.cancelled():
-            task.exception()  # the batches that wait for it have the error
+            await self.joins.wait()
 
 
 class TransactionalQueue(PartitionQueue):

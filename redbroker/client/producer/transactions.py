@@ -18,6 +18,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
+from redbroker.backoff import Backoff
 from redbroker.client.errors import Aborted, Fenced, ProducerRecord
 from redbroker.client.producer.topic_queues import KnownTopics
 from redbroker.client.producer.transactional_queue import TransactionState
@@ -202,23 +203,18 @@ class TransactionalSession:
 
     async def _until_timeout(self, request: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request while it fails with a retriable error, for `delivery_timeout_ms`."""
-        pause_s, limit_ms = RETRY_S, self._config.delivery_timeout_ms
-        end_s = asyncio.get_running_loop().time() + limit_ms / 1000
-        while True:
-            try:
-                return await request()
-            except KafkaError as error:
-                if not error.retriable:
-                    raise
-                if asyncio.get_running_loop().time() + pause_s > end_s:
-                    unknown = " The last transaction may be committed or not." if self.undecided else ""
-                    raise KafkaError(
-                        ErrorCode.REQUEST_TIMED_OUT,
-                        f"Transactional id {self.name!r}: Redis did not respond within delivery_timeout_ms"
-                        f" ({limit_ms}).{unknown} Last error: {error}",
-                    ) from error
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, RETRY_MAX_S)
+        limit_ms = self._config.delivery_timeout_ms
+        try:
+            return await Backoff(RETRY_S, RETRY_MAX_S).retry(request, within_s=limit_ms / 1000)
+        except KafkaError as error:
+            if not error.retriable:
+                raise
+            unknown = " The last transaction may be committed or not." if self.undecided else ""
+            raise KafkaError(
+                ErrorCode.REQUEST_TIMED_OUT,
+                f"Transactional id {self.name!r}: Redis did not respond within delivery_timeout_ms"
+                f" ({limit_ms}).{unknown} Last error: {error}",
+            ) from error
 
     async def _initialize(self) -> None:
         """Get a producer id and epoch. That aborts the last transaction if it is open."""

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import orjson
 
+from redbroker.background import Tasks
 from redbroker.engine.groups.errors import STORAGE_ERRORS, check_group_id
 from redbroker.engine.groups.event_batch import CachedGroup, EventBatch, PendingEvent
 from redbroker.engine.groups.group_list import GroupList, ListedGroup, summary
@@ -83,7 +84,7 @@ class Groups:
         self._durability, self._topics, self._shares = durability, topics, shares
         self._loop = asyncio.get_running_loop()
         self._cache: dict[str, CachedGroup] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._context = GroupContext(topics.all(), read_subscription, read_assignment, write_assignment)
         self._topics_seen: dict[str, int] = {}  # the version of the topics that each consumer group was last given
         self.settings_of = topics.configs.group_settings
@@ -121,9 +122,7 @@ class Groups:
         cached.events.append(pending)
         if not cached.busy:
             cached.busy = True
-            task = self._loop.create_task(self._run(cached))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.start(self._run(cached))
         return await pending.response
 
     async def heartbeat(
@@ -434,7 +433,4 @@ class Groups:
 
     async def close(self) -> None:
         """Stop applying events."""
-        for task in list(self._tasks):
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+        await self._tasks.stop()

@@ -22,6 +22,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.background import stop
 from redbroker.engine.log.partition import NO_WATERMARK, Partition
 from redbroker.engine.log.recent import Recent, RecentRecords
 from redbroker.engine.scripts import script
@@ -240,10 +241,7 @@ class Appends:
 
     async def close(self) -> None:
         """End all appends that were not sent. The storage ends the others."""
-        tasks = [opening.task for opening in self._opening.values() if opening.task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await stop(*(opening.task for opening in self._opening.values()))
         for calls in self._early.values():
             for call in calls.values():
                 call.fail(closed())

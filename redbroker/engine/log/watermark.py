@@ -25,6 +25,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.background import stop
 from redbroker.engine.log.partition import PARTITIONS_CACHED_MAX, LogEnd
 from redbroker.engine.scripts import script
 from redbroker.errors import KafkaError
@@ -90,10 +91,7 @@ class Watermark:
     async def close(self) -> None:
         """Stop all rounds, and store the last high watermarks. This takes at most `STORE_S` if a master hangs."""
         self._closed = True
-        tasks = [*self._rounds.values(), *([self._storing] if self._storing else [])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await stop(*self._rounds.values(), self._storing)
         with contextlib.suppress(TimeoutError):
             async with timeout(STORE_S):
                 await self._store(self._unstored | self._moved)

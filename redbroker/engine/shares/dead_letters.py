@@ -9,12 +9,12 @@ copied if the group wants it, with the record's headers.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.background import Tasks
 from redbroker.engine.cluster.configs import dlq_of
 from redbroker.engine.log.log import Append, Read
 from redbroker.engine.shares.shares import EXHAUSTED
@@ -44,20 +44,15 @@ class DeadLetters:
 
     def __init__(self, logs: Log, topics: Topics) -> None:
         self._log, self._topics = logs, topics
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
 
     def copy(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
         """Begin to copy records that `acquire` has returned for this."""
-        task = asyncio.create_task(self._copy(share, ranges))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._copy(share, ranges))
 
     async def close(self) -> None:
         """Stop copying. Other processes continue."""
-        for task in list(self._tasks):
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+        await self._tasks.stop()
 
     async def _copy(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
         settings, where = self._topics.configs.group_settings(share.group), share.partition.name

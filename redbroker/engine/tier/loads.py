@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Coroutine, Hashable
 from typing import Any, Generic, TypeVar
 
+from redbroker.background import stop
 from redbroker.errors import KafkaError
 
 RESULT_KEPT_S = 0.2
@@ -63,10 +64,7 @@ class Loads(Generic[K, V]):
 
     async def close(self) -> None:
         """Stop all tasks."""
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await stop(*self._tasks.values())
 
     def _ended(self, key: K, task: asyncio.Task[V]) -> None:
         self.running -= 1

@@ -22,6 +22,7 @@ import secrets
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
+from redbroker.background import stop
 from redbroker.engine.keys import MetaKeys, answers_channel
 from redbroker.engine.log.partitions import TierRecords
 from redbroker.engine.log.recent import Slice
@@ -200,10 +201,7 @@ class Relay:
 
     async def close(self) -> None:
         """Stop answering."""
-        answers = list(self._answers.values())
-        for answer in answers:
-            answer.cancel()
-        await asyncio.gather(*answers, return_exceptions=True)
+        await stop(*self._answers.values())
 
     def _asked(self, message: bytes) -> None:
         try:

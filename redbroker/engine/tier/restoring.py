@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import orjson
 
+from redbroker.background import stop
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.scripts import script
 from redbroker.engine.tier.chain import Chain, chain_of
@@ -162,10 +163,7 @@ class Restoring:
 
     async def close(self) -> None:
         """Stop all tasks."""
-        tasks = list(self._running.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await stop(*self._running.values())
 
     async def _restore(self, partition: Partition) -> bool:
         async with self._free:

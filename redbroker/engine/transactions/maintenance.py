@@ -17,6 +17,7 @@ import random
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.background import Tasks
 from redbroker.engine.groups.errors import STORAGE_ERRORS
 from redbroker.errors import ErrorCode, KafkaError, known_later
 from redbroker.types import portions
@@ -57,7 +58,7 @@ class Maintenance:
         self._listed: Mapping[str, int] = {}  # all ids, with their time-outs
         self._missing: set[str] = set()  # listed, but not found at the last check
         self._unreachable: dict[str, float] = {}  # masters, and until when their ids wait
-        self._checks: set[asyncio.Task[None]] = set()
+        self._checks = Tasks()
         self._live: Sequence[Worker] = ()
         self._refresh_s = 0.0
         transactions.maintained = self._next_s.keys()
@@ -73,8 +74,8 @@ class Maintenance:
                 except KafkaError as error:
                     log.debug("Transactions could not be maintained: %s", error)
         finally:
-            for task in (probes, *self._checks):
-                task.cancel()
+            probes.cancel()
+            self._checks.cancel()
 
     async def round(self) -> None:
         """Begin to check every transactional id that is due. If one master is slow, the others do not wait for it."""
@@ -86,9 +87,7 @@ class Maintenance:
             if len(self._checks) >= AT_ONCE:
                 await asyncio.wait(self._checks, return_when=asyncio.FIRST_COMPLETED)
             self._next_s[name] = now_s + LOST_S
-            task = self._loop.create_task(self._check(name))
-            self._checks.add(task)
-            task.add_done_callback(self._checks.discard)
+            self._checks.start(self._check(name))
 
     async def _refresh(self, live: Sequence[Worker]) -> None:
         """Read the list, and find out which transactional ids this process maintains."""

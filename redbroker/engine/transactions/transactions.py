@@ -22,11 +22,13 @@ import logging
 import random
 import secrets
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import orjson
 
+from redbroker.background import Tasks, stop
+from redbroker.backoff import Backoff
 from redbroker.engine.cluster.creators import Creators
 from redbroker.engine.groups.errors import STORAGE_ERRORS
 from redbroker.engine.keys import MetaKeys, TransactionKeys
@@ -136,7 +138,7 @@ class Transactions:
         self._clocks_ms: dict[str, float] = {}  # by master: its time minus that of the event loop
         self._completed: set[CachedTransaction] = set()  # ahead of Redis
         self._storing: asyncio.Task[None] | None = None
-        self._finishing: set[asyncio.Task[None]] = set()
+        self._finishing = Tasks()
         self._listed: dict[str, int] = {}
         self._listed_hash = 0
         self.ended = {"committed": 0, "aborted": 0, "timed out": 0}
@@ -373,21 +375,15 @@ class Transactions:
         if cached.version is None or ending is None or not ending.ending:
             return None
         if cached.finishing is None:
-            cached.finishing = self._run(self._write_markers(cached, ending))
+            cached.finishing = self._finishing.start(self._write_markers(cached, ending))
         return cached.finishing
-
-    def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = self._loop.create_task(work)
-        self._finishing.add(task)
-        task.add_done_callback(self._finishing.discard)
-        return task
 
     async def _write_markers(self, cached: CachedTransaction, ending: Transaction) -> None:
         """Write markers until all are stored. Then the transaction is complete, unless another process has changed it.
 
         The task runs on after the request that began it. If it gives up, a later request begins another one.
         """
-        pause_s = RETRY_S
+        backoff = Backoff(RETRY_S, RETRY_MAX_S)
         try:
             for _ in range(MARKER_ATTEMPTS):
                 try:
@@ -395,8 +391,7 @@ class Transactions:
                     break
                 except KafkaError as error:
                     log.info("Markers of transaction %r are missing, and are written again: %s", cached.name, error)
-                    await asyncio.sleep(pause_s)
-                    pause_s = min(2 * pause_s, RETRY_MAX_S)
+                    await backoff.pause()
             else:
                 return
             if cached.transaction is ending:
@@ -404,7 +399,7 @@ class Transactions:
                 self._completed.add(cached)
                 if cached.shared:  # the worker with the next request must not write the markers again
                     cached.shared = False
-                    self._run(self._store_complete(cached))
+                    self._finishing.start(self._store_complete(cached))
                 elif self._storing is None:
                     self._storing = self._loop.create_task(self._store_completed())
         except Exception:
@@ -495,10 +490,7 @@ class Transactions:
 
     async def close(self) -> None:
         """Stop writing markers. Another process writes the missing ones."""
-        tasks = [*self._finishing, *([self._storing] if self._storing else ())]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await stop(*self._finishing, self._storing)
         with contextlib.suppress(TimeoutError):
             async with timeout(CLOSE_S):  # if this is not stored, another process ends them again
                 await asyncio.gather(*map(self._store_complete, self._completed))

@@ -5,11 +5,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.background import Tasks
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.reader import Delivery, is_hidden
 from redbroker.engine.shares.shares import EXHAUSTED
@@ -45,23 +45,18 @@ class DeadJobs:
 
     def __init__(self, log: Log, decoder: BatchDecoder, processor: JobProcessor) -> None:
         self._log, self._decoder, self._processor = log, decoder, processor
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
 
     def __len__(self) -> int:
         return len(self._tasks)
 
     def take(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
         """Begin with jobs that `ShareReader` has returned for this."""
-        task = asyncio.get_running_loop().create_task(self._bury(share, ranges))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._bury(share, ranges))
 
     async def close(self) -> None:
         """Stop. Other processes continue."""
-        for task in list(self._tasks):
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+        await self._tasks.stop()
 
     async def _bury(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
         try:

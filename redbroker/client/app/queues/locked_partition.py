@@ -14,6 +14,8 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from redbroker.background import stop
+from redbroker.backoff import Backoff
 from redbroker.engine.shares.shares import Acknowledgement
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import record_name
@@ -142,9 +144,7 @@ class LockedPartition:
     async def close(self) -> None:
         """Stop repeating acknowledgements. Locks that remain end by themselves."""
         self.jobs.clear()
-        if self._sending is not None:
-            self._sending.cancel()
-            await asyncio.wait({self._sending})
+        await stop(self._sending)
 
     async def renew(self) -> None:
         """Begin the locks of all jobs again."""
@@ -161,7 +161,7 @@ class LockedPartition:
         self._renewed_s = began_s
 
     async def _send(self) -> None:
-        now_s, failures = asyncio.get_running_loop().time, 0
+        now_s, backoff = asyncio.get_running_loop().time, Backoff(RETRY_S, RETRY_S_MAX)
         try:
             while self._finished:
                 if (pause_s := self._next_s - now_s()) > 0:
@@ -170,19 +170,18 @@ class LockedPartition:
                 self._next_s = now_s() + GAP_S
                 finished, reads = self._finished.copy(), self._reads
                 try:
-                    await self._acknowledge(joined(finished), repeated=failures > 0)
-                    failures = 0
+                    await self._acknowledge(joined(finished), repeated=backoff.failures > 0)
+                    backoff.failures = 0
                 except KafkaError as error:
                     if error.code in DELETED:
                         self._finished.clear()
                         return
-                    if not failures:
+                    if not backoff.failures:
                         log.warning(
                             "%s: %d finished jobs are not acknowledged yet. That is repeated: %s",
                             self.share.partition.name, len(finished), error,
                         )  # fmt: skip
-                    self._next_s = now_s() + min(RETRY_S_MAX, RETRY_S * 2**failures)
-                    failures = min(failures + 1, 10)
+                    self._next_s = now_s() + backoff.next_s()
                     continue
                 if reads == self._reads:  # otherwise, Redis has run this call before the read
                     self._settled |= finished

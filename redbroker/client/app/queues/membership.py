@@ -7,14 +7,13 @@ waits until the group removes that member.
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import random
 import socket
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 from uuid import UUID, uuid4
 
+from redbroker.backoff import Backoff
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.reconciliation import LEAVE
@@ -55,7 +54,7 @@ class ShareMembership:
 
     async def run(self) -> None:
         """Send heartbeats until cancelled. Raises GROUP_ID_NOT_FOUND if it is a consumer group."""
-        groups, failures = self._engine.groups, 0
+        groups, backoff = self._engine.groups, Backoff(RETRY_S, RETRY_S_MAX, jitter=(0.5, 1.5))
         interval_s = groups.settings_of(self.group).group_share_heartbeat_interval_ms / 1000
         unwatch = self._engine.topics.watch(self._wakeup.wake)
         try:
@@ -63,7 +62,7 @@ class ShareMembership:
                 version = groups.version(self.group)
                 try:
                     await self._send_heartbeat()
-                    failures = 0
+                    backoff.failures = 0
                 except KafkaError as error:
                     if error.code is ErrorCode.GROUP_ID_NOT_FOUND:
                         raise KafkaError(
@@ -73,10 +72,9 @@ class ShareMembership:
                         ) from None
                     if error.code in REMOVED:
                         self._epoch = JOIN
-                    elif not failures:
+                    elif not backoff.failures:
                         log.warning("Group %r: a heartbeat failed, and is repeated: %s", self.group, error)
-                    await asyncio.sleep(min(RETRY_S_MAX, RETRY_S * 2**failures) * random.uniform(0.5, 1.5))
-                    failures = min(failures + 1, 10)
+                    await backoff.pause()
                     continue
                 await self._wakeup.wait(groups.wait_for_change(self.group, version, interval_s))
         finally:

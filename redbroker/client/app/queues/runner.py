@@ -18,6 +18,7 @@ import logging
 from collections import Counter, deque
 from typing import TYPE_CHECKING, Any
 
+from redbroker.background import Tasks, stop
 from redbroker.client.app.queues.dead_jobs import DeadJobs
 from redbroker.client.app.queues.finished_jobs import FinishedJobs
 from redbroker.client.app.queues.job import id_of, is_unique
@@ -88,7 +89,7 @@ class QueueRunner:
         self._suspect: LockedJob | None = None
         """A job in its last attempt whose process has died before. It may kill this one, too: so until it is finished,
         this process locks no other jobs, which would lose an attempt."""
-        self._cancelled: set[asyncio.Task[None]] = set()
+        self._cancelled = Tasks()
         self._context = contextvars.copy_context()
         self._loop = asyncio.get_running_loop()
         self._now_s = self._loop.time
@@ -138,12 +139,10 @@ class QueueRunner:
             self._room.set()
             self._wakeup.wake()
             await asyncio.wait({reading, *background}, timeout=LAST_CALLS_S)  # not cancelled: it may just lock jobs
-            reading.cancel()
-            await asyncio.wait({reading})
+            await stop(reading)
             await self._drain()
-            renewing.cancel()
             self._failure.cancel()
-            await asyncio.wait({renewing})
+            await stop(renewing)
             await self._dead_jobs.close()
             self.processor.close()
 
@@ -369,9 +368,7 @@ class QueueRunner:
             )  # fmt: skip
 
     def _cancel(self, task: asyncio.Task[None]) -> None:
-        self._cancelled.add(task)
-        task.add_done_callback(self._cancelled.discard)
-        task.cancel()
+        self._cancelled.keep(task).cancel()
 
     def _is_cancelled(self) -> bool:
         """Whether the app cancelled the current task, and not the worker's function itself."""

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
+from redbroker.background import first_of
 from redbroker.client.app.queues.timetable import next_ms, times_of
 from redbroker.engine.log.log import values
 from redbroker.errors import KafkaError
@@ -71,13 +72,7 @@ class Scheduler:
             ]
             if wait_ms is not None:
                 waits.append(self._clock.sleep_until(self._clock.now_ms() + wait_ms))
-            tasks = [asyncio.ensure_future(each) for each in waits]
-            try:
-                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                for task in tasks:
-                    task.cancel()
-                await asyncio.wait(tasks)
+            await first_of(*waits)
 
     async def _send_due(self, topic: Topic) -> int | None:
         """Send the jobs that are due. Returns the time until the next one is, or None if there is no schedule.
