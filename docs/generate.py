@@ -8,51 +8,20 @@ from pathlib import Path
 from docs import sdk_settings
 from redbroker.broker.api.__main__ import index, table
 from redbroker.config import Settings
+from redbroker.kafka_configs.tables import RULES
 
 DOCS = Path(__file__).parent
 
 
 FIRST = ("storage_url", "host", "port", "advertise", "allow_anonymous", "http_port", "http_host", "log_level")
 """Settings that most workers need."""
-CLUSTER = frozenset(
-    {
-        "replicas", "cluster_id", "acls", "super_users", "allow_everyone_if_no_acl_found", "worker_timeout_ms",
-        "auto_create_topics", "num_partitions", "min_insync_replicas", "message_bytes_max",
-        "producer_id_expiration_ms", "transaction_timeout_ms_max", "transactional_id_expiration_ms",
-        "tier_object_bytes", "tier_upload_ms", "retention_check_ms", "memory_throttle_share",
-        "memory_refuse_share", "group_consumer_heartbeat_interval_ms", "group_consumer_session_timeout_ms",
-        "group_consumer_assignment_interval_ms", "group_consumer_migration_policy",
-        "group_share_heartbeat_interval_ms", "group_share_session_timeout_ms",
-        "group_share_assignment_interval_ms", "group_share_record_lock_duration_ms",
-        "group_share_delivery_count_limit", "group_share_partition_max_record_locks", "group_share_renewals",
-        "group_share_auto_offset_reset", "group_share_isolation_level", "group_share_dlq_topic",
-        "group_share_dlq_prefix", "group_share_dlq_create", "group_share_dlq_copy_records",
-        "group_min_session_timeout_ms", "group_max_session_timeout_ms", "group_initial_rebalance_delay_ms",
-        "offset_metadata_characters_max", "offsets_retention_minutes",
-    }
-)  # fmt: skip
-"""Rules of the cluster: all processes must have the same values."""
-LIMITS = frozenset(
-    {
-        "storage_retry_ms", "storage_pending_max", "control_frame_bytes_max", "requests_in_flight_max",
-        "frame_bytes_in_flight_max", "stalled_connection_ms", "fetch_wait_ms_max", "fetch_sessions_max",
-        "share_sessions_max", "login_timeout_ms", "oauth_clock_skew_ms", "worker_heartbeat_ms",
-        "metadata_refresh_ms", "partitions_max", "topics_max", "producers_max", "transactional_ids_max",
-        "read_overshoot_bytes", "wait_idle_ms", "tier_cache_bytes", "retention_bytes_check_ms",
-        "trim_entries_per_s", "compaction_check_ms", "compaction_dirty_bytes_min", "compaction_keys_bytes_max",
-        "compaction_cpu_share", "janitor_lease_ms", "memory_check_ms", "throttle_ms_max",
-        "group_consumer_settle_interval_ms", "group_consumer_max_size", "group_share_max_size",
-        "group_max_size", "group_member_bytes_max", "group_bytes_max", "groups_max", "group_tend_ms",
-        "offsets_retention_check_ms", "metrics_age_ms", "metrics_timeout_ms", "metrics_topics_max",
-        "metrics_partitions_max", "metrics_groups_max",
-    }
-)  # fmt: skip
-"""Limits and intervals that suit all installations."""
+SAME = ("replicas", "cluster_id", "tier_url", "acls", "super_users", "allow_everyone_if_no_acl_found")
+"""Settings that the cluster does not store, although they must be the same in all workers."""
 
 
 def settings_page() -> str:
     """docs/settings.md: all settings, those that most workers need first."""
-    others = [name for name in Settings.model_fields if name not in {*FIRST, *CLUSTER, *LIMITS}]
+    others = [name for name in Settings.model_fields if name in vars(Settings) and name not in {*FIRST, *SAME}]
     return "\n".join(
         [
             "# Settings",
@@ -66,7 +35,7 @@ def settings_page() -> str:
             "Times and sizes can have a unit: `30s`, `7d`, `512MiB`, `1.5GB`. An empty variable means that the",
             "setting is unset, except for texts such as `host`.",
             "",
-            "`make docs` generates this page from `redbroker/config.py`.",
+            "`make docs` generates this page from `redbroker/config.py` and `redbroker/cluster_rules.py`.",
             "",
             "## Most workers need these",
             "",
@@ -74,21 +43,22 @@ def settings_page() -> str:
             "## Other settings of one process",
             "",
             *rows_of(others),
+            "## The same in all workers",
+            "",
+            *rows_of(SAME),
             "## Rules of the cluster",
             "",
-            "Set the same values for all workers, and for all apps with the SDK. Otherwise, for example, the number of",
-            "partitions depends on which process creates a topic.",
+            "Redis stores these as broker configs, so all workers and apps use the same values. A change needs no",
+            "restart: see [Rules of the cluster](operating.md#rules-of-the-cluster). The setting of a process applies",
+            "only while the cluster has no value.",
             "",
-            *rows_of(name for name in Settings.model_fields if name in CLUSTER),
-            "## Limits",
+            "| broker config | setting | default | |",
+            "|---|---|---|---|",
+            *(f"| `{config}` {row}" for config, row in zip(RULES.values(), rows_of(RULES)[2:], strict=False)),
             "",
-            "Leave these as they are, unless an error or a warning names one.",
+            "## Other limits",
             "",
-            *(
-                f"- `{name}` ({toml(field.default)}): {(field.description or '').partition('. ')[0].rstrip('.')}"
-                for name, field in Settings.model_fields.items()
-                if name in LIMITS
-            ),
+            "An error can name a limit that is not on this page, such as `topics_max`. Set it like the other settings.",
             "",
         ]
     )

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ast
-import inspect
 import textwrap
 from collections.abc import Iterable
 from typing import Any
@@ -58,7 +56,11 @@ def page() -> str:
             "Clients accept these settings of [settings.md](settings.md), too. You can also set them as environment",
             "variables or in a file. Clients that share a `Connection` share them: pass them to the `Connection`.",
             "",
-            textwrap.fill(", ".join(map(with_other_names, STORAGE)) + ".", 120, break_on_hyphens=False),
+            textwrap.fill(", ".join(f"`{name}`" for name in STORAGE if name in vars(Settings)) + ".", 120),
+            "",
+            "The [rules of the cluster](settings.md#rules-of-the-cluster) apply to clients, too. With",
+            "`auto_create_topics=False` (`allow_auto_create_topics`), a client creates no topic when it first uses",
+            "one, even if the cluster allows it.",
             "",
         ]
     )
@@ -73,11 +75,6 @@ def table(model: Any, names: Iterable[str]) -> list[str]:
         others = ", ".join(f"`{each}`" for each in other_names(name))
         rows.append(f"| `{name}` | {others} | {default} | {field.description} |")
     return [*rows, ""]
-
-
-def with_other_names(name: str) -> str:
-    """A setting in a list, with Kafka's names for it."""
-    return f"`{name}`" + "".join(f" (`{each}`)" for each in other_names(name))
 
 
 def other_names(name: str) -> list[str]:
@@ -128,17 +125,16 @@ def module() -> str:
 
 def typed(name: str, bases: str, sentence: str, model: Any, names: Iterable[str]) -> list[str]:
     """A `TypedDict` class with the type and description of each setting."""
-    [source] = ast.parse(inspect.getsource(model)).body
-    assert isinstance(source, ast.ClassDef)
-    types = {
-        each.target.id: ast.unparse(each.annotation)
-        for each in source.body
-        if isinstance(each, ast.AnnAssign) and isinstance(each.target, ast.Name)
-    } | TAKEN_TOO
+    if model is Settings:
+        types = {name: field.type for name, field in Settings.model_fields.items()}
+    else:
+        types = {name: str(kind) for name, kind in model.__annotations__.items()} | TAKEN_TOO
     lines = ["", f"class {name}({bases}, total=False):", f'    """{sentence}"""', ""]
     for ours in names:
         kind = types[ours].replace("'", '"').replace("Path", "Path | str")
         described = {ours: model.model_fields[ours].description}
         for each, words in (described | dict.fromkeys(other_names(ours), f"The same as `{ours}`.")).items():
-            lines += [f"    {each}: {kind}", *textwrap.indent(textwrap.fill(f'"""{words}"""', 116), "    ").split("\n")]
+            lines.append(f"    {each}: {kind}")
+            if model is not Settings or ours in vars(Settings):  # the others are accepted, but not recommended
+                lines += textwrap.indent(textwrap.fill(f'"""{words}"""', 116), "    ").split("\n")
     return [*lines, ""] if names else lines

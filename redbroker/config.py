@@ -1,4 +1,4 @@
-"""All settings: names, defaults, limits and descriptions.
+"""The settings of a process: names, defaults, limits and descriptions, and how they are read.
 
 Set `storage_url` with the flag `--storage-url` (some commands have shorter flags), the environment variable
 `REDBROKER_STORAGE_URL`, or the line `storage_url = "…"` in the TOML file that `REDBROKER_CONFIG` names. Names end with
@@ -14,10 +14,11 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from redbroker import earlier_names
+from redbroker.cluster_rules import ClusterRules
 from redbroker.errors import did_you_mean
 from redbroker.fields import Field, field, fields_of
-from redbroker.kafka_configs.share_groups import auto_offset_reset, dead_letter_topic
-from redbroker.text_files import as_utf8, without_quotes
+from redbroker.inner_limits import InnerLimits
+from redbroker.text_files import as_utf8, env_value
 
 ENV_PREFIX = "REDBROKER_"
 
@@ -101,7 +102,7 @@ def _principals(value: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(f"User:{re.sub('^user:', '', user.strip(), flags=re.IGNORECASE).strip()}" for user in value)
 
 
-class Settings:
+class Settings(ClusterRules, InnerLimits):
     """The settings of a worker and of the engine. A setting with `repr=False` can contain a secret: it is not shown.
 
     `model_fields`, `model_copy` and `model_dump` are as in the settings of the SDK, which are pydantic models.
@@ -184,19 +185,10 @@ class Settings:
         description="Timeout of a Redis call. If one of several masters hangs, reads from the others wait a tenth"
         " of this, once.",
     )
-    storage_retry_ms: int = field(
-        300,
-        ge=0,
-        description="How long a call is retried while its Redis node is unreachable. Then it fails with a"
-        " retriable error.",
-    )
     storage_start_ms: int = field(
         60_000,
         ge=0,
         description="How long a worker or an app waits for Redis when it starts. The log shows the reason.",
-    )
-    storage_pending_max: int = field(
-        100_000, ge=1, description="Maximum number of unfinished calls per Redis connection."
     )
     storage_tls_ca_file: Path | None = field(None, description="File with the CA certificates for rediss://.")
     storage_tls_cert_file: Path | None = field(None, description="File with the client certificate for rediss://.")
@@ -292,19 +284,7 @@ class Settings:
     frame_bytes_max: int = field(
         104_857_600, ge=1024, description="Maximum size of a request (Kafka's socket.request.max.bytes)."
     )
-    control_frame_bytes_max: int = field(
-        2_097_152, ge=1024, description="Maximum size of a request without records. Decoding takes up to 1 s per MiB."
-    )
     connections_max: int = field(10_000, ge=1, description="Maximum number of client connections per worker.")
-    requests_in_flight_max: int = field(
-        100, ge=1, description="Unanswered requests of a connection at which the worker stops reading from it."
-    )
-    frame_bytes_in_flight_max: int = field(
-        536_870_912,
-        ge=1024,
-        description="Bytes of unanswered requests at which a worker stops reading. With twice as many bytes of"
-        " unread responses, it closes the connections of the slowest clients.",
-    )
     recent_bytes_max: int | None = field(
         None,
         ge=0,
@@ -315,20 +295,8 @@ class Settings:
     idle_connection_ms: int = field(
         600_000, ge=1_000, description="A connection without requests for this long is closed."
     )
-    stalled_connection_ms: int = field(
-        30_000,
-        ge=100,
-        description="A connection is closed if a request stays incomplete, or responses are not read, for this long.",
-    )
     fetch_bytes_max: int = field(
         57_671_680, ge=1024, description="Maximum size of a Fetch response (Kafka's fetch.max.bytes)."
-    )
-    fetch_wait_ms_max: int = field(60_000, ge=0, description="Maximum time that a Fetch request waits for records.")
-    fetch_sessions_max: int = field(
-        1_000, ge=0, description="Maximum number of fetch sessions (KIP-227) that a worker caches."
-    )
-    share_sessions_max: int = field(
-        2_000, ge=1, description="Maximum number of members of share groups (KIP-932) that fetch from a worker."
     )
     drain_ms: int = field(10_000, ge=0, description="How long a stopping worker waits for unfinished requests.")
 
@@ -337,9 +305,6 @@ class Settings:
         False,
         description="Offer PLAIN and OAUTHBEARER also on listeners without TLS. Then the network can read passwords"
         " and tokens. SCRAM sends neither.",
-    )
-    login_timeout_ms: int = field(
-        10_000, ge=100, description="A connection is closed if its client has not logged in for this long."
     )
     connections_max_reauth_ms: int = field(
         0,
@@ -360,12 +325,6 @@ class Settings:
     oauth_audience: str | None = field(None, description="Required audience (aud) of a token.")
     oauth_principal_claim: str = field(
         "sub", pattern=".+", description="Claim of a token that has the name of the user, for example client_id."
-    )
-    oauth_clock_skew_ms: int = field(
-        30_000,
-        ge=0,
-        le=300_000,
-        description="Allowed difference between the clocks of a worker and of the token's issuer.",
     )
 
     # --- rights ----------------------------------------------------------------------------------------------
@@ -396,61 +355,6 @@ class Settings:
         description="Workers that `redbroker worker` runs, each in its own process. The first one uses the ports of the"
         " settings, and the others the next higher ones.",
     )
-    worker_heartbeat_ms: int = field(500, ge=50, description="Time between two heartbeats of a worker.")
-    worker_timeout_ms: int = field(
-        1_500,
-        ge=200,
-        description="A worker without a heartbeat for this long is dead. Other workers take over its partitions.",
-    )
-    metadata_refresh_ms: int = field(
-        5_000,
-        ge=100,
-        description="How often topics are reloaded and replicas are counted, even without a notification.",
-    )
-
-    # --- topics ----------------------------------------------------------------------------------------------
-    auto_create_topics: bool = field(True, description="Create a topic when a client first uses it.")
-    num_partitions: int = field(4, ge=1, le=10_000, description="Partitions of a new topic if no number is requested.")
-    partitions_max: int = field(10_000, ge=1, description="Maximum number of partitions per topic.")
-    topics_max: int = field(10_000, ge=1, description="Maximum number of topics.")
-    min_insync_replicas: int | None = field(
-        None,
-        ge=1,
-        le=9,
-        description="Copies that must have a record before acks=all succeeds. If unset: the Redis master and all"
-        " its replicas.",
-    )
-    message_bytes_max: int = field(1_048_588, ge=100, description="Default of the topic config max.message.bytes.")
-    producer_id_expiration_ms: int = field(
-        86_400_000,
-        ge=1_000,
-        description="The state of an idempotent producer is deleted when it has sent nothing for this long.",
-    )
-    producers_max: int = field(
-        100_000, ge=1, description="Maximum number of idempotent producers that a partition remembers."
-    )
-
-    # --- transactions ----------------------------------------------------------------------------------------
-    transaction_timeout_ms_max: int = field(
-        900_000,
-        ge=1_000,
-        le=43_200_000,  # pending offsets expire after a day: see lua/lib/transactions.lua
-        description="Longest transaction.timeout.ms that a producer may request (transaction.max.timeout.ms).",
-    )
-    transactional_id_expiration_ms: int = field(
-        604_800_000,
-        ge=1_000,
-        description="A transactional id that is unused for this long is deleted (transactional.id.expiration.ms).",
-    )
-    transactional_ids_max: int = field(100_000, ge=1, description="Maximum number of transactional ids.")
-
-    # --- reading ---------------------------------------------------------------------------------------------
-    read_overshoot_bytes: int = field(
-        33_554_432, ge=1_048_576, description="How many bytes more than requested one read of a partition may return."
-    )
-    wait_idle_ms: int = field(
-        60_000, ge=1_000, description="A Redis subscription that is unused for this long is dropped."
-    )
 
     # --- tiered storage --------------------------------------------------------------------------------------
     tier_url: str | None = field(
@@ -459,184 +363,8 @@ class Settings:
         " az:// or file:///FOLDER, which all workers can reach. The credentials come from the environment, as for other"
         " programs. Workers without this setting use the bucket of the others.",
     )
-    tier_object_bytes: int = field(
-        33_554_432,
-        ge=1_024,
-        le=1_073_741_824,
-        description="Records of a partition are copied to the bucket when so many bytes have collected.",
-    )
-    tier_upload_ms: int = field(
-        3_600_000,
-        ge=100,
-        description="Records are copied at the latest after this time, or half of local.retention.ms if that is"
-        " shorter. Each copy costs a request to the bucket.",
-    )
-    tier_cache_bytes: int = field(
-        134_217_728, ge=1_048_576, description="Memory of a worker for records that it has read from the bucket."
-    )
-
-    # --- retention, compaction, memory -------------------------------------------------------------------------
-    retention_check_ms: int = field(
-        300_000,
-        ge=20,
-        description="How often batches older than retention.ms are deleted (log.retention.check.interval.ms)."
-        " While memory is short, this happens at once.",
-    )
-    retention_bytes_check_ms: int = field(
-        10_000, ge=20, description="How often batches that exceed retention.bytes are deleted."
-    )
-    trim_entries_per_s: int = field(
-        200_000,
-        ge=100,
-        description="Batches that a worker deletes per second. While memory is short, it deletes ten times as many.",
-    )
-    compaction_check_ms: int = field(15_000, ge=20, description="How often a worker looks for topics to compact.")
-    compaction_dirty_bytes_min: int = field(
-        1_048_576,
-        ge=0,
-        description="A partition with fewer new bytes is not compacted, whatever min.cleanable.dirty.ratio is.",
-    )
-    compaction_keys_bytes_max: int = field(
-        67_108_864,
-        ge=4_096,
-        description="Memory for the keys of one compaction. If there are more keys, several compactions run"
-        " (log.cleaner.dedupe.buffer.size).",
-    )
-    compaction_cpu_share: float = field(
-        0.3, gt=0, le=1, description="Maximum share of its time that a worker spends on compaction."
-    )
-    janitor_lease_ms: int = field(
-        10_000,
-        ge=200,
-        description="If a compacting worker stops responding for this long, another worker restarts its compaction.",
-    )
-    memory_check_ms: int = field(500, ge=20, description="How often the memory of each Redis master is checked.")
-    memory_throttle_share: float = field(
-        0.85, gt=0, le=1, description="Used share of a Redis master's maxmemory at which producers are slowed down."
-    )
-    memory_refuse_share: float = field(
-        0.95,
-        gt=0,
-        le=1,
-        description="Used share of a Redis master's maxmemory at which records are rejected with a retriable error.",
-    )
-    throttle_ms_max: int = field(1_000, ge=0, description="Maximum throttle time in a Produce response.")
-
-    # --- consumer groups: the consumer protocol (KIP-848) ------------------------------------------------------
-    group_consumer_heartbeat_interval_ms: int = field(
-        5_000, ge=100, description="Heartbeat interval of a member that has all its partitions."
-    )
-    group_consumer_settle_interval_ms: int = field(
-        250, ge=50, description="Heartbeat interval of a member that waits for partitions of other members."
-    )
-    group_consumer_session_timeout_ms: int = field(
-        45_000, ge=500, description="A member without a heartbeat for this long is removed from its group."
-    )
-    group_consumer_assignment_interval_ms: int = field(
-        0,
-        ge=0,
-        description="Minimum time between two assignments of a group. Changes in between are assigned together.",
-    )
-    group_consumer_max_size: int = field(10_000, ge=1, description="Maximum number of members of a group.")
-    group_consumer_migration_policy: str = field(
-        "bidirectional",
-        pattern="^(bidirectional|upgrade|downgrade|disabled)$",
-        description="Protocol changes of running groups: upgrade (classic to consumer), downgrade (consumer to"
-        " classic), bidirectional or disabled.",
-    )
-
-    # --- share groups (KIP-932) --------------------------------------------------------------------------------
-    group_share_heartbeat_interval_ms: int = field(5_000, ge=100, description="Heartbeat interval of a member.")
-    group_share_session_timeout_ms: int = field(
-        45_000, ge=500, description="A member without a heartbeat for this long is removed from its group."
-    )
-    group_share_assignment_interval_ms: int = field(
-        0,
-        ge=0,
-        description="Minimum time between two assignments of a group. Changes in between are assigned together.",
-    )
-    group_share_max_size: int = field(1_000, ge=1, description="Maximum number of members of a group.")
-    group_share_record_lock_duration_ms: int = field(
-        30_000, ge=1_000, le=3_600_000, description="How long a member can handle a record before others receive it."
-    )
-    group_share_delivery_count_limit: int = field(
-        5, ge=2, le=25, description="Maximum number of deliveries of a record."
-    )
-    group_share_partition_max_record_locks: int = field(
-        2_000,
-        ge=100,
-        le=10_000,
-        description="Maximum number of records of a partition that were delivered and are not finished.",
-    )
-    group_share_renewals: bool = field(True, description="Whether a member can extend the time to handle a record.")
-    group_share_auto_offset_reset: str = field(
-        "latest",
-        then=auto_offset_reset,
-        description="Where a group starts in a partition that it has not read: earliest, latest or"
-        " by_duration:PnDTnHnMn.nS.",
-    )
-    group_share_isolation_level: Literal["read_uncommitted", "read_committed"] = field(
-        "read_uncommitted", description="read_uncommitted also delivers records of open and aborted transactions."
-    )
-    group_share_dlq_topic: str = field(
-        "",
-        then=dead_letter_topic,
-        description="Topic for dead letters of groups that set none. Empty: they have no dead letters.",
-    )
-    group_share_dlq_prefix: str = field("dlq.", description="How the names of topics for dead letters must begin.")
-    group_share_dlq_create: bool = field(False, description="Create the topic for dead letters if it does not exist.")
-    group_share_dlq_copy_records: bool = field(
-        False, description="Whether dead letters contain the original key and value, or only headers."
-    )
-
-    # --- groups ----------------------------------------------------------------------------------------------
-    group_min_session_timeout_ms: int = field(
-        6_000, ge=1, description="Minimum session timeout of a classic member (group.min.session.timeout.ms)."
-    )
-    group_max_session_timeout_ms: int = field(
-        1_800_000, ge=1, description="Maximum session timeout of a classic member (group.max.session.timeout.ms)."
-    )
-    group_initial_rebalance_delay_ms: int | None = field(
-        None,
-        ge=0,
-        le=60_000,
-        description="How long the first rebalance of an empty group waits after the last member has joined. If unset:"
-        " until the group has as many members as before, at most 200. A new group waits only if several clients join at"
-        " the same time.",
-    )
-    group_max_size: int = field(
-        10_000, ge=1, description="Maximum number of members of a classic group (group.max.size)."
-    )
-    group_member_bytes_max: int = field(262_144, ge=64, description="Maximum size of a member's subscription.")
-    group_bytes_max: int = field(
-        33_554_432, ge=1024, description="Maximum size of all subscriptions, and of the whole assignment, of a group."
-    )
-    groups_max: int = field(100_000, ge=1, description="Maximum number of groups.")
-    group_tend_ms: int = field(
-        1_000, ge=20, description="How often a worker checks the timeouts of the groups that it coordinates."
-    )
-    offset_metadata_characters_max: int = field(
-        4_096, ge=0, description="Maximum length of the metadata of a committed offset (offset.metadata.max.bytes)."
-    )
-    offsets_retention_minutes: int = field(
-        10_080, ge=1, description="Committed offsets of a group are deleted when it has been empty for this long."
-    )
-    offsets_retention_check_ms: int = field(600_000, ge=20, description="How often expired offsets are deleted.")
 
     # --- metrics -----------------------------------------------------------------------------------------------
-    metrics_age_ms: int = field(5_000, ge=0, description="How long Redis metrics are cached.")
-    metrics_timeout_ms: int = field(
-        1_000, ge=10, description="How long a scrape waits for Redis. Then it returns the last known metrics."
-    )
-    metrics_topics_max: int = field(
-        1_000, ge=1, description="Topics with metrics of their own. The others are counted together as _other."
-    )
-    metrics_partitions_max: int = field(
-        10_000, ge=1, description="Maximum number of partitions, and of committed offsets, in the metrics of a worker."
-    )
-    metrics_groups_max: int = field(
-        1_000, ge=1, description="Maximum number of groups, and of transactional ids, in the metrics of a worker."
-    )
     metrics_kafka_names: bool = field(
         True,
         description="Export lag, offsets and missing copies also under the names of kafka_exporter and JMX exporter.",
@@ -687,17 +415,10 @@ def _variables() -> dict[str, str]:
     """
     ours = {name.removeprefix("\ufeff"): value for name, value in sorted(os.environ.items(), reverse=True)}
     return {
-        name: _cleaned(value)
+        name: env_value(value)
         for name, value in ours.items()
         if name.upper().startswith(ENV_PREFIX) and not SERVICE_LINK.fullmatch(f"{name}={value}")
     }
-
-
-def _cleaned(value: str) -> str:
-    """Return the value of a line in an `.env` file: some programs pass on its quotes, comment and line end."""
-    value = value.strip()
-    bare = without_quotes(value)
-    return bare if bare != value else without_quotes(re.sub(r"\s+#\s[^@]*\Z", "", value))
 
 
 def _can_be_empty(name: str) -> bool:

@@ -213,7 +213,7 @@ MESSAGES: Mapping[ErrorCode, str] = {
     ErrorCode.UNKNOWN_MEMBER_ID: "The group does not have this member: it left, or its session timed out. It must"
     " rejoin.",
     ErrorCode.INVALID_SESSION_TIMEOUT: "The session timeout is outside the limits of the workers. Change it, or"
-    " group_min_session_timeout_ms and group_max_session_timeout_ms.",
+    " group.min.session.timeout.ms and group.max.session.timeout.ms.",
     ErrorCode.REBALANCE_IN_PROGRESS: "The group is rebalancing. The member must rejoin.",
     ErrorCode.FENCED_INSTANCE_ID: "Another member uses this group.instance.id. Give each member its own.",
 }

@@ -95,12 +95,15 @@ field: Callable[..., Any] = Field
 
 
 def fields_of(cls: type) -> dict[str, Field]:
-    """Return the fields of a class by their names. Each gets the type that its annotation names."""
-    fields = {name: value for name, value in vars(cls).items() if isinstance(value, Field)}
-    for name, each in fields.items():
-        each.type = cls.__annotations__[name]
-        each.repr = each.repr and not name.endswith(SECRET_FILES)
-        each.units = units_of(name)
+    """Return the fields of a class and its bases by their names. Each gets the type that its annotation names."""
+    fields = {}
+    for part in cls.__mro__:
+        for name, each in vars(part).items():
+            if isinstance(each, Field):
+                each.type = part.__annotations__[name]
+                each.repr = each.repr and not name.endswith(SECRET_FILES)
+                each.units = units_of(name)
+                fields[name] = each
     return fields
 
 

@@ -6,7 +6,7 @@ import codecs
 import contextlib
 import re
 
-__all__ = ["MARKS", "as_utf8", "password_in", "without_quotes"]
+__all__ = ["MARKS", "as_utf8", "env_value", "password_in", "without_quotes"]
 
 MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
 """Byte order marks, and the encoding of the text after them."""
@@ -28,6 +28,13 @@ def as_utf8(content: bytes) -> bytes:
 def without_quotes(value: str) -> str:
     """Return `a` for `"a"` and `'a'`, also with the quotes of word processors."""
     return value[1:-1] if value[:1] + value[1:][-1:] in QUOTES else value
+
+
+def env_value(value: str) -> str:
+    """Return the value of a line in an `.env` file: some programs pass on its quotes, comment and line end."""
+    value = value.strip()
+    bare = without_quotes(value)
+    return bare if bare != value else without_quotes(re.sub(r"\s+#\s[^@]*\Z", "", value))
 
 
 def password_in(content: bytes) -> bytes:

@@ -151,7 +151,8 @@ def test_every_setting_is_used() -> None:
     code = "\n".join(
         path.read_text()
         for path in MODULES
-        if "tests" not in path.parts and path.name not in ("config.py", "generate.py")
+        if "tests" not in path.parts
+        and path.name not in ("config.py", "cluster_rules.py", "inner_limits.py", "tables.py")
     )
     assert not Settings.model_fields.keys() - set(re.findall(r"\w+", code))
 

@@ -228,6 +228,7 @@ class Server:
         await wait_for_storage(
             self.settings, lambda: self.engine.workers.register(host, port, self.settings.rack, listeners, shared)
         )
+        self.engine.own_rules.announce(f"worker {host}:{port}")
 
     def _open_http_port(self) -> None:
         """Open the HTTP port before the worker registers, because the worker stops if this port is in use."""

@@ -1,6 +1,7 @@
 """`redbroker cluster`: creates, shows and changes a cluster whose masters are selected by voters.
 
-`init` names the voters. All other commands find them by `--storage redis+voters://…`, and need no worker.
+`init` names the voters. All other commands find them by `--storage redis+voters://…`, and need no worker. `config`
+(config.py) works with every storage.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from redbroker.cli import adopt
+from redbroker.cli import adopt, config
 from redbroker.cli.output import console, print_json
 from redbroker.cli.running import run, settings_for
 from redbroker.cli.shared import DryRunOption, EveryOption, Format, FormatOption, StorageOption, WatchOption, log_change
@@ -19,8 +20,9 @@ from redbroker.errors import UsageError
 if TYPE_CHECKING:
     from redbroker.machines.quorum.state import QuorumState
 
-app = typer.Typer(no_args_is_help=True, help="Create, show and change a cluster whose masters are selected by voters.")
+app = typer.Typer(no_args_is_help=True, help="Set the rules of the cluster. Create and change a cluster with voters.")
 app.command("adopt")(adopt.command)
+app.command("config")(config.of_cluster)
 
 REDIS_PORT, VOTER_PORT = 6379, 6400
 

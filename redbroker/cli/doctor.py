@@ -90,6 +90,8 @@ def _print(facts: dict[str, Any], findings: list[Finding], *, strict: bool) -> N
     if source := facts.get("replicas_known_from"):
         facts = {**facts, "replicas": f"{facts['replicas']} ({KNOWN_FROM[source]})"}
         del facts["replicas_known_from"]
+    if own := facts.get("own_rules"):
+        facts = {**facts, "own_rules": f"{', '.join(own)} (in single processes; see redbroker cluster config)"}
     for name, value in facts.items():
         if isinstance(value, dict):
             value = [f"{each} {number}" for each, number in value.items()]

@@ -11,6 +11,8 @@ Constructors do no I/O: clients connect in `async with`.
 from __future__ import annotations
 
 import contextlib
+import os
+import socket
 from collections.abc import Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
@@ -75,6 +77,9 @@ class Connection:
         self._context = context
         for risk in engine.risks if self.logs_risks else ():
             warn_once(str(risk))
+        if self.api == "sdk":  # as in Kafka, a client can forbid the creation of topics for itself
+            process = f"app {socket.gethostname()} (pid {os.getpid()})"
+            engine.own_rules.announce(process, f" {id(self):x}", but=("auto_create_topics",))
         return self
 
     async def __aexit__(

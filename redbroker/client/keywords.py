@@ -36,12 +36,8 @@ class ConnectionSettings(ClientSettings, total=False):
     """Prefix of every Redis key: at most 32 letters, digits, '.', '_' and '-'."""
     storage_timeout_ms: int
     """Timeout of a Redis call. If one of several masters hangs, reads from the others wait a tenth of this, once."""
-    storage_retry_ms: int
-    """How long a call is retried while its Redis node is unreachable. Then it fails with a retriable error."""
     storage_start_ms: int
     """How long a worker or an app waits for Redis when it starts. The log shows the reason."""
-    storage_pending_max: int
-    """Maximum number of unfinished calls per Redis connection."""
     storage_tls_ca_file: Path | str | None
     """File with the CA certificates for rediss://."""
     storage_tls_cert_file: Path | str | None
@@ -56,130 +52,68 @@ class ConnectionSettings(ClientSettings, total=False):
     """Do not start if a check of the Redis servers finds a risk of data loss."""
     cluster_id: str | None
     """Cluster id, reported to clients. If unset, it is created once and stored in Redis."""
-    worker_heartbeat_ms: int
-    """Time between two heartbeats of a worker."""
     worker_timeout_ms: int
-    """A worker without a heartbeat for this long is dead. Other workers take over its partitions."""
-    metadata_refresh_ms: int
-    """How often topics are reloaded and replicas are counted, even without a notification."""
-    metadata_max_age_ms: int
-    """The same as `metadata_refresh_ms`."""
     auto_create_topics: bool
-    """Create a topic when a client first uses it."""
     allow_auto_create_topics: bool
-    """The same as `auto_create_topics`."""
     num_partitions: int
-    """Partitions of a new topic if no number is requested."""
-    partitions_max: int
-    """Maximum number of partitions per topic."""
-    topics_max: int
-    """Maximum number of topics."""
     min_insync_replicas: int | None
-    """Copies that must have a record before acks=all succeeds. If unset: the Redis master and all its replicas."""
     message_bytes_max: int
-    """Default of the topic config max.message.bytes."""
     producer_id_expiration_ms: int
-    """The state of an idempotent producer is deleted when it has sent nothing for this long."""
-    producers_max: int
-    """Maximum number of idempotent producers that a partition remembers."""
     transaction_timeout_ms_max: int
-    """Longest transaction.timeout.ms that a producer may request (transaction.max.timeout.ms)."""
     transactional_id_expiration_ms: int
-    """A transactional id that is unused for this long is deleted (transactional.id.expiration.ms)."""
-    transactional_ids_max: int
-    """Maximum number of transactional ids."""
-    read_overshoot_bytes: int
-    """How many bytes more than requested one read of a partition may return."""
-    wait_idle_ms: int
-    """A Redis subscription that is unused for this long is dropped."""
     retention_check_ms: int
-    """How often batches older than retention.ms are deleted (log.retention.check.interval.ms). While memory is short,
-    this happens at once."""
-    retention_bytes_check_ms: int
-    """How often batches that exceed retention.bytes are deleted."""
-    trim_entries_per_s: int
-    """Batches that a worker deletes per second. While memory is short, it deletes ten times as many."""
-    compaction_check_ms: int
-    """How often a worker looks for topics to compact."""
-    compaction_dirty_bytes_min: int
-    """A partition with fewer new bytes is not compacted, whatever min.cleanable.dirty.ratio is."""
-    compaction_keys_bytes_max: int
-    """Memory for the keys of one compaction. If there are more keys, several compactions run
-    (log.cleaner.dedupe.buffer.size)."""
-    compaction_cpu_share: float
-    """Maximum share of its time that a worker spends on compaction."""
-    janitor_lease_ms: int
-    """If a compacting worker stops responding for this long, another worker restarts its compaction."""
-    memory_check_ms: int
-    """How often the memory of each Redis master is checked."""
     memory_throttle_share: float
-    """Used share of a Redis master's maxmemory at which producers are slowed down."""
     memory_refuse_share: float
-    """Used share of a Redis master's maxmemory at which records are rejected with a retriable error."""
-    throttle_ms_max: int
-    """Maximum throttle time in a Produce response."""
     group_consumer_heartbeat_interval_ms: int
-    """Heartbeat interval of a member that has all its partitions."""
-    group_consumer_settle_interval_ms: int
-    """Heartbeat interval of a member that waits for partitions of other members."""
     group_consumer_session_timeout_ms: int
-    """A member without a heartbeat for this long is removed from its group."""
     group_consumer_assignment_interval_ms: int
-    """Minimum time between two assignments of a group. Changes in between are assigned together."""
-    group_consumer_max_size: int
-    """Maximum number of members of a group."""
     group_consumer_migration_policy: str
-    """Protocol changes of running groups: upgrade (classic to consumer), downgrade (consumer to classic), bidirectional
-    or disabled."""
     group_share_heartbeat_interval_ms: int
-    """Heartbeat interval of a member."""
     group_share_session_timeout_ms: int
-    """A member without a heartbeat for this long is removed from its group."""
     group_share_assignment_interval_ms: int
-    """Minimum time between two assignments of a group. Changes in between are assigned together."""
-    group_share_max_size: int
-    """Maximum number of members of a group."""
     group_share_record_lock_duration_ms: int
-    """How long a member can handle a record before others receive it."""
     group_share_delivery_count_limit: int
-    """Maximum number of deliveries of a record."""
     group_share_partition_max_record_locks: int
-    """Maximum number of records of a partition that were delivered and are not finished."""
     group_share_auto_offset_reset: str
-    """Where a group starts in a partition that it has not read: earliest, latest or by_duration:PnDTnHnMn.nS."""
     group_share_isolation_level: Literal["read_uncommitted", "read_committed"]
-    """read_uncommitted also delivers records of open and aborted transactions."""
     group_share_dlq_topic: str
-    """Topic for dead letters of groups that set none. Empty: they have no dead letters."""
     group_share_dlq_prefix: str
-    """How the names of topics for dead letters must begin."""
     group_share_dlq_create: bool
-    """Create the topic for dead letters if it does not exist."""
     group_share_dlq_copy_records: bool
-    """Whether dead letters contain the original key and value, or only headers."""
     group_min_session_timeout_ms: int
-    """Minimum session timeout of a classic member (group.min.session.timeout.ms)."""
     group_max_session_timeout_ms: int
-    """Maximum session timeout of a classic member (group.max.session.timeout.ms)."""
     group_initial_rebalance_delay_ms: int | None
-    """How long the first rebalance of an empty group waits after the last member has joined. If unset: until the group
-    has as many members as before, at most 200. A new group waits only if several clients join at the same time."""
-    group_max_size: int
-    """Maximum number of members of a classic group (group.max.size)."""
-    group_member_bytes_max: int
-    """Maximum size of a member's subscription."""
-    group_bytes_max: int
-    """Maximum size of all subscriptions, and of the whole assignment, of a group."""
-    groups_max: int
-    """Maximum number of groups."""
-    group_tend_ms: int
-    """How often a worker checks the timeouts of the groups that it coordinates."""
     offset_metadata_characters_max: int
-    """Maximum length of the metadata of a committed offset (offset.metadata.max.bytes)."""
     offsets_retention_minutes: int
-    """Committed offsets of a group are deleted when it has been empty for this long."""
+    storage_retry_ms: int
+    storage_pending_max: int
+    worker_heartbeat_ms: int
+    metadata_refresh_ms: int
+    metadata_max_age_ms: int
+    partitions_max: int
+    topics_max: int
+    producers_max: int
+    transactional_ids_max: int
+    read_overshoot_bytes: int
+    wait_idle_ms: int
+    retention_bytes_check_ms: int
+    trim_entries_per_s: int
+    compaction_check_ms: int
+    compaction_dirty_bytes_min: int
+    compaction_keys_bytes_max: int
+    compaction_cpu_share: float
+    janitor_lease_ms: int
+    memory_check_ms: int
+    throttle_ms_max: int
+    group_consumer_settle_interval_ms: int
+    group_consumer_max_size: int
+    group_share_max_size: int
+    group_max_size: int
+    group_member_bytes_max: int
+    group_bytes_max: int
+    groups_max: int
+    group_tend_ms: int
     offsets_retention_check_ms: int
-    """How often expired offsets are deleted."""
 
 
 class Sending(TypedDict, total=False):

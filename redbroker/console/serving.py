@@ -120,7 +120,9 @@ async def run(listener: socket.socket, app: ASGIApp, idle_s: float) -> None:
 @contextlib.asynccontextmanager
 async def open_application(settings: Settings, *, may_change: bool, secret: str = "") -> AsyncIterator[ASGIApp]:
     """Open the storage, and keep current what the pages use."""
-    async with Connection(settings) as connection:
+    connection = Connection(settings)
+    connection.api = "console"
+    async with connection:
         engine = connection.engine
         engine.changes.author = ""  # the console names the visitor in its own audit log
         access = Access(engine, may_change=may_change, secret=secret)

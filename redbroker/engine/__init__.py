@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from redbroker.engine.announcements import Announcements
     from redbroker.engine.cluster.changes import Changes
     from redbroker.engine.cluster.durability import Durability
+    from redbroker.engine.cluster.own_rules import OwnRules
     from redbroker.engine.cluster.pressure import Pressure
     from redbroker.engine.cluster.producer_ids import ProducerIds
     from redbroker.engine.cluster.security import Security
@@ -63,6 +64,7 @@ class Engine:
     """All parts of the engine in one process, built by `assembly.py`."""
 
     settings: Settings
+    """Those of the process, with the present rules of the cluster."""
     storage: Storage
     announcements: Announcements
     topics: Topics
@@ -71,6 +73,7 @@ class Engine:
     security: Security
     changes: Changes
     durability: Durability
+    own_rules: OwnRules
     groups: Groups
     offsets: Offsets
     shares: Shares

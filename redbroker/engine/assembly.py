@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from redbroker.engine import Engine
 from redbroker.engine.cluster.changes import Changes
 from redbroker.engine.cluster.durability import Durability
+from redbroker.engine.cluster.own_rules import OwnRules
 from redbroker.engine.cluster.pressure import Pressure
 from redbroker.engine.cluster.producer_ids import ProducerIds
 from redbroker.engine.cluster.security import Security
@@ -121,6 +122,7 @@ async def assemble(
     `tier_problem`: why topics cannot become tiered. By default, the workers decide.
     """
     keys = MetaKeys(settings.key_prefix)
+    settings = settings.model_copy(update={})  # `Configs` writes the rules of the cluster into them
 
     async def open_partitions(topic: Topic, first: int) -> None:
         await log.open_partitions(topic, first)
@@ -166,13 +168,9 @@ async def assemble(
             if message in (name, b""):
                 part.changed()
 
-    await asyncio.gather(
-        announcements.listen(keys.changes, changed),
-        topics.reload(),
-        workers.refresh(),
-        pressure.check(),
-    )
-    cluster_id = await _cluster_id(storage, keys, settings)  # a Redis that has lost its data gets no new one
+    # First the topics: the others need the rules of the cluster, and a Redis that has lost its data gets no new id.
+    await asyncio.gather(announcements.listen(keys.changes, changed), topics.reload())
+    cluster_id, *_ = await asyncio.gather(_cluster_id(storage, keys, settings), workers.refresh(), pressure.check())
     tier = WorkerTier(
         storage, keys, settings, cluster_id, log.partitions, topics, workers, durability, pressure, announcements,
         janitor.own_partitions, janitor.retention.run,
@@ -206,6 +204,7 @@ async def assemble(
         transactional_writes=TransactionalWrites(log, pending_offsets, transactions, abandoned),
         abandoned_transactions=abandoned,
         producer_ids=producer_ids,
+        own_rules=OwnRules(storage, keys, topics.configs, lifetime),
         cluster_id=cluster_id,
     )
 

@@ -175,6 +175,7 @@ Cluster: rb:{meta}:…
                             time when a worker must look there
     reads          channel  questions of processes that need records from the bucket, see engine/tier/relay.py
     demands        hash     node id -> "<time, ms> <JSON: what the worker needs of each quota>", while quotas are in use
+    own_rules      hash     process -> "<end, ms> <JSON {process, rules}>", see cluster/own_rules.py
     mirrors        hash     topic name -> a time that changes while `redbroker mirror` copies it, see cluster/mirrors.py
     unlogged       list     JSON of each change by a command or an app, until it is in the audit log of a worker
     taken          hash     worker -> the changes that it is writing, see take_changes.lua
@@ -366,7 +367,7 @@ class MetaKeys:
 
     __slots__ = (
         "beats", "changes", "cluster", "configs", "deleted", "demands", "group_configs", "group_creators", "groups",
-        "lost", "mirrors", "missing", "needs", "nodes", "reads", "replicas", "streams", "taken", "tier",
+        "lost", "mirrors", "missing", "needs", "nodes", "own_rules", "reads", "replicas", "streams", "taken", "tier",
         "topic_creators", "topics", "transactional_id_creators", "transactional_ids", "unlogged", "versions", "waste",
         "workers",
     )  # fmt: skip
@@ -400,6 +401,7 @@ class MetaKeys:
         self.needs = f"{stem}needs".encode()
         self.mirrors = f"{stem}mirrors".encode()
         self.missing = f"{stem}missing".encode()
+        self.own_rules = f"{stem}own_rules".encode()
 
 
 class SecurityKeys:

@@ -29,6 +29,7 @@ from redbroker.kafka_configs.types import (
 
 MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
+DECADES_MS = 10**12
 DECOMPRESSED_MAX = INT_MAX - 8
 
 BOOLEAN, STRING, INT, SHORT, LONG, DOUBLE, LIST = (
@@ -225,69 +226,112 @@ def _limits() -> Iterable[Config]:
             )
 
 
+def _rule(name: str, setting: str, type_: ConfigType, default: object, documentation: str) -> Config:
+    """A rule of the cluster. Its setting has more limits than its type."""
+    checks = {BOOLEAN: boolean, DOUBLE: ratio, INT: integer(INT, 0), LONG: whole(0, DECADES_MS)}
+    check = checks.get(LONG if name.endswith(".expiration.ms") else type_, any_text)  # an INT has only 24 days
+    return Config(name, type_, str(default), documentation, check, (), setting)
+
+
+OWN_DYNAMIC: Mapping[str, Config] = {
+    config.name: config
+    for config in (
+        _rule("auto.create.topics.enable", "auto_create_topics", BOOLEAN, "true",
+              "Create a topic when a client first uses it."),
+        _rule("broker.session.timeout.ms", "worker_timeout_ms", INT, 9_000,
+              "A worker without a heartbeat for this long is dead."),
+        _rule("errors.deadletterqueue.auto.create.topics.enable", "group_share_dlq_create", BOOLEAN, "false",
+              "Create the topic for dead letters of a share group if it does not exist."),
+        _rule("errors.deadletterqueue.topic.name.prefix", "group_share_dlq_prefix", STRING, "dlq.",
+              "How the names of topics for dead letters must begin."),
+        _rule("group.consumer.assignment.interval.ms", "group_consumer_assignment_interval_ms", INT, 1_000,
+              "Minimum time between two assignments of a consumer group."),
+        _rule("group.consumer.heartbeat.interval.ms", "group_consumer_heartbeat_interval_ms", INT, 5_000,
+              "Heartbeat interval of consumer groups."),
+        _rule("group.consumer.migration.policy", "group_consumer_migration_policy", STRING, "bidirectional",
+              "Protocol changes that running groups can make."),
+        _rule("group.consumer.session.timeout.ms", "group_consumer_session_timeout_ms", INT, 45_000,
+              "Session timeout of consumer groups."),
+        _rule("group.initial.rebalance.delay.ms", "group_initial_rebalance_delay_ms", INT, 3_000,
+              "How long the first rebalance of an empty group waits for more members."),
+        _rule("group.max.session.timeout.ms", "group_max_session_timeout_ms", INT, 1_800_000,
+              "Maximum session timeout of a classic member."),
+        _rule("group.min.session.timeout.ms", "group_min_session_timeout_ms", INT, 6_000,
+              "Minimum session timeout of a classic member."),
+        _rule("group.share.assignment.interval.ms", "group_share_assignment_interval_ms", INT, 1_000,
+              "Minimum time between two assignments of a share group."),
+        _rule("group.share.delivery.count.limit", "group_share_delivery_count_limit", INT, 5,
+              "Maximum number of deliveries of a record."),
+        _rule("group.share.heartbeat.interval.ms", "group_share_heartbeat_interval_ms", INT, 5_000,
+              "Heartbeat interval of share groups."),
+        _rule("group.share.partition.max.record.locks", "group_share_partition_max_record_locks", INT, 2_000,
+              "Maximum number of records of a partition that were delivered and are not finished."),
+        _rule("group.share.record.lock.duration.ms", "group_share_record_lock_duration_ms", INT, 30_000,
+              "How long a member can handle a record before others receive it."),
+        _rule("group.share.session.timeout.ms", "group_share_session_timeout_ms", INT, 45_000,
+              "Session timeout of share groups."),
+        _rule("log.retention.check.interval.ms", "retention_check_ms", LONG, 300_000,
+              "How often batches older than retention.ms are deleted."),
+        _rule("num.partitions", "num_partitions", INT, 1, "Partitions of a new topic if no number is requested."),
+        _rule("offset.metadata.max.bytes", "offset_metadata_characters_max", INT, 4_096,
+              "Maximum length of the metadata of a committed offset."),
+        _rule("offsets.retention.minutes", "offsets_retention_minutes", INT, 10_080,
+              "How long committed offsets of an empty group are kept."),
+        _rule("producer.id.expiration.ms", "producer_id_expiration_ms", INT, 86_400_000,
+              "The state of an idempotent producer is deleted when it has sent nothing for this long."),
+        _rule("transaction.max.timeout.ms", "transaction_timeout_ms_max", INT, 900_000,
+              "Maximum transaction timeout of a producer."),
+        _rule("transactional.id.expiration.ms", "transactional_id_expiration_ms", INT, 604_800_000,
+              "A transactional id that is unused for this long is deleted."),
+        _rule("group.share.auto.offset.reset", "group_share_auto_offset_reset", STRING, "latest",
+              "Default of the group config share.auto.offset.reset."),
+        _rule("group.share.dlq.copy.records", "group_share_dlq_copy_records", BOOLEAN, "false",
+              "Default of the group config errors.deadletterqueue.copy.record.enable."),
+        _rule("group.share.dlq.topic", "group_share_dlq_topic", STRING, "",
+              "Default of the group config errors.deadletterqueue.topic.name."),
+        _rule("group.share.isolation.level", "group_share_isolation_level", STRING, "read_uncommitted",
+              "Default of the group config share.isolation.level."),
+        _rule("group.share.renewals", "group_share_renewals", BOOLEAN, "true",
+              "Default of the group config share.renew.acknowledge.enable."),
+        _rule("memory.refuse.share", "memory_refuse_share", DOUBLE, 0.95,
+              "Used share of a Redis master's maxmemory at which records are rejected."),
+        _rule("memory.throttle.share", "memory_throttle_share", DOUBLE, 0.85,
+              "Used share of a Redis master's maxmemory at which producers are slowed down."),
+        _rule("tier.object.bytes", "tier_object_bytes", INT, 33_554_432,
+              "Records of a partition are copied to the bucket when so many bytes have collected."),
+        _rule("tier.upload.ms", "tier_upload_ms", LONG, 3_600_000,
+              "Records are copied to the bucket at the latest after this time."),
+    )
+}  # fmt: skip
+"""Broker configs that only RedBroker can change while it runs (docs/decisions/0028-rules-in-the-cluster.md)."""
+
 BROKER_CONFIGS: Mapping[str, Config] = {
     config.name: config
     for config in (
         *(broker for topic in TOPIC_CONFIGS.values() for broker in _defaults_of(topic)),
         *_limits(),
+        *OWN_DYNAMIC.values(),
         _broker("advertised.listeners", LIST, None, "Addresses that clients connect to."),
         _broker("authorizer.class.name", STRING, "", "Class that checks permissions. Empty: everything is allowed."),
-        _broker("auto.create.topics.enable", BOOLEAN, "true", "Create a topic when a client first uses it.",
-                "auto_create_topics"),
         _broker("auto.leader.rebalance.enable", BOOLEAN, "true", "Leaders are always spread over the live workers."),
         _broker("broker.heartbeat.interval.ms", INT, 2_000, "Time between two heartbeats of a worker.",
                 "worker_heartbeat_ms"),
         _broker("broker.id", INT, -1, "Node id of this worker."),
         _broker("broker.rack", STRING, None, "Rack or zone of this worker.", "rack"),
-        _broker("broker.session.timeout.ms", INT, 9_000, "A worker without a heartbeat for this long is dead.",
-                "worker_timeout_ms"),
         _broker("connections.max.idle.ms", LONG, 600_000, "A connection without requests for this long is closed.",
                 "idle_connection_ms"),
         _broker("controlled.shutdown.enable", BOOLEAN, "true",
                 "A stopping worker finishes its requests, and others take over its partitions."),
         _broker("default.replication.factor", INT, 1, "Copies of each partition: a Redis master and its replicas."),
         _broker("delete.topic.enable", BOOLEAN, "true", "Clients can delete topics."),
-        _broker("errors.deadletterqueue.auto.create.topics.enable", BOOLEAN, "false",
-                "Create the topic for dead letters of a share group if it does not exist.", "group_share_dlq_create"),
-        _broker("errors.deadletterqueue.topic.name.prefix", STRING, "dlq.",
-                "How the names of topics for dead letters must begin.", "group_share_dlq_prefix"),
         _broker("fetch.max.bytes", INT, 57_671_680, "Maximum size of a Fetch response.", "fetch_bytes_max"),
-        _broker("group.consumer.assignment.interval.ms", INT, 1_000,
-                "Minimum time between two assignments of a consumer group.", "group_consumer_assignment_interval_ms"),
         _broker("group.consumer.assignors", LIST, "uniform,range", "Assignors of the consumer protocol."),
-        _broker("group.consumer.heartbeat.interval.ms", INT, 5_000, "Heartbeat interval of consumer groups.",
-                "group_consumer_heartbeat_interval_ms"),
         _broker("group.consumer.max.size", INT, INT_MAX, "Maximum number of members of a consumer group.",
                 "group_consumer_max_size"),
-        _broker("group.consumer.migration.policy", STRING, "bidirectional",
-                "Protocol changes that running groups can make.", "group_consumer_migration_policy"),
-        _broker("group.consumer.session.timeout.ms", INT, 45_000, "Session timeout of consumer groups.",
-                "group_consumer_session_timeout_ms"),
-        _broker("group.initial.rebalance.delay.ms", INT, 3_000,
-                "How long the first rebalance of an empty group waits for more members.",
-                "group_initial_rebalance_delay_ms"),
-        _broker("group.max.session.timeout.ms", INT, 1_800_000, "Maximum session timeout of a classic member.",
-                "group_max_session_timeout_ms"),
         _broker("group.max.size", INT, INT_MAX, "Maximum number of members of a classic group.", "group_max_size"),
-        _broker("group.min.session.timeout.ms", INT, 6_000, "Minimum session timeout of a classic member.",
-                "group_min_session_timeout_ms"),
-        _broker("group.share.assignment.interval.ms", INT, 1_000,
-                "Minimum time between two assignments of a share group.", "group_share_assignment_interval_ms"),
         _broker("group.share.assignors", LIST, "simple", "Assignor of share groups."),
-        _broker("group.share.delivery.count.limit", INT, 5, "Maximum number of deliveries of a record.",
-                "group_share_delivery_count_limit"),
-        _broker("group.share.heartbeat.interval.ms", INT, 5_000, "Heartbeat interval of share groups.",
-                "group_share_heartbeat_interval_ms"),
         _broker("group.share.max.size", INT, 200, "Maximum number of members of a share group.",
                 "group_share_max_size"),
-        _broker("group.share.partition.max.record.locks", INT, 2_000,
-                "Maximum number of records of a partition that were delivered and are not finished.",
-                "group_share_partition_max_record_locks"),
-        _broker("group.share.record.lock.duration.ms", INT, 30_000,
-                "How long a member can handle a record before others receive it.",
-                "group_share_record_lock_duration_ms"),
-        _broker("group.share.session.timeout.ms", INT, 45_000, "Session timeout of share groups.",
-                "group_share_session_timeout_ms"),
         _broker("listener.security.protocol.map", STRING, "PLAINTEXT:PLAINTEXT", "Security protocol of each listener."),
         _broker("listeners", LIST, "PLAINTEXT://:9092", "Addresses that this worker listens on."),
         _broker("log.cleaner.backoff.ms", LONG, 15_000, "How often a worker looks for topics to compact.",
@@ -296,8 +340,6 @@ BROKER_CONFIGS: Mapping[str, Config] = {
                 "compaction_keys_bytes_max"),
         _broker("log.dir", LIST, "/tmp/kafka-logs", "The storage URL, without its password."),
         _broker("log.dirs", LIST, None, "The storage URL, without its password."),
-        _broker("log.retention.check.interval.ms", LONG, 300_000,
-                "How often batches older than retention.ms are deleted.", "retention_check_ms"),
         Config("max.connections", INT, str(INT_MAX), "Maximum number of client connections per worker.",
                whole(1, INT_MAX), setting="connections_max"),
         Config("max.connections.per.ip", INT, str(INT_MAX), "Maximum number of client connections per worker from one"
@@ -309,20 +351,12 @@ BROKER_CONFIGS: Mapping[str, Config] = {
         _broker("max.request.partition.size.limit", INT, 2_000,
                 "Maximum number of partitions in a DescribeTopicPartitions response."),
         _broker("node.id", INT, None, "Node id of this worker."),
-        _broker("num.partitions", INT, 1, "Partitions of a new topic if no number is requested.", "num_partitions"),
-        _broker("offset.metadata.max.bytes", INT, 4_096, "Maximum length of the metadata of a committed offset.",
-                "offset_metadata_characters_max"),
         _broker("offsets.retention.check.interval.ms", LONG, 600_000, "How often expired offsets are deleted.",
                 "offsets_retention_check_ms"),
-        _broker("offsets.retention.minutes", INT, 10_080, "How long committed offsets of an empty group are kept.",
-                "offsets_retention_minutes"),
         _broker("offsets.topic.num.partitions", INT, 50,
                 "Partitions of __consumer_offsets. No effect: Redis hashes store the offsets."),
         _broker("offsets.topic.replication.factor", SHORT, 3, "Copies of committed offsets."),
         _broker("process.roles", LIST, None, "Roles of this node."),
-        _broker("producer.id.expiration.ms", INT, 86_400_000,
-                "The state of an idempotent producer is deleted when it has sent nothing for this long.",
-                "producer_id_expiration_ms"),
         _broker("queued.max.request.bytes", LONG, -1, "Bytes of unanswered requests at which a worker stops reading.",
                 "frame_bytes_in_flight_max"),
         _broker("queued.max.requests", INT, 500,
@@ -332,13 +366,15 @@ BROKER_CONFIGS: Mapping[str, Config] = {
         _broker("request.timeout.ms", INT, 30_000, "Timeout of a Redis call.", "storage_timeout_ms"),
         _broker("sasl.enabled.mechanisms", LIST, "GSSAPI", "SASL mechanisms that clients can use."),
         _broker("socket.request.max.bytes", INT, 104_857_600, "Maximum size of a request.", "frame_bytes_max"),
-        _broker("transaction.max.timeout.ms", INT, 900_000, "Maximum transaction timeout of a producer.",
-                "transaction_timeout_ms_max"),
         _broker("transaction.state.log.num.partitions", INT, 50, "Partitions of __transaction_state."),
-        _broker("transactional.id.expiration.ms", INT, 604_800_000,
-                "A transactional id that is unused for this long is deleted.", "transactional_id_expiration_ms"),
     )
 }  # fmt: skip
+
+RULES: Mapping[str, str] = {
+    str(BROKER_CONFIGS[name].setting): name
+    for name in sorted([*OWN_DYNAMIC, "message.max.bytes", "min.insync.replicas"])
+}
+"""The rules of the cluster: the name of the broker config by the name of the setting."""
 
 
 # --- group configs --------------------------------------------------------------------------------------------

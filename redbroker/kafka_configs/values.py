@@ -14,7 +14,7 @@ from itertools import dropwhile
 from typing import TypeVar
 
 from redbroker.errors import ErrorCode, KafkaError, did_you_mean
-from redbroker.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
+from redbroker.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, RULES, TOPIC_CONFIGS
 from redbroker.kafka_configs.types import (
     LONG_MAX,
     NO_WHOLE_NUMBER,
@@ -152,7 +152,7 @@ def _parse(table: Mapping[str, Config], kind: str, name: str, value: ConfigValue
     if value is None:
         raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} needs a value.")
     try:
-        return config.check(_as_text(value).strip())
+        return config.check(as_text(value).strip())
     except ValueError as reason:
         shown, sentence = f"{value!r:.100}", str(reason)
         if sentence == NO_WHOLE_NUMBER and isinstance(value, str):
@@ -160,7 +160,8 @@ def _parse(table: Mapping[str, Config], kind: str, name: str, value: ConfigValue
         raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} = {shown} is wrong: {sentence}.") from None
 
 
-def _as_text(value: ConfigValue) -> str:
+def as_text(value: object) -> str:
+    """Return a value as Kafka writes it. Raises ValueError for other types than `ConfigValue`."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, str | int | float):
@@ -205,7 +206,7 @@ def static_configs(settings: object, **more: str) -> dict[str, str]:
     for config in configs.values():
         value = getattr(settings, config.setting) if config.setting else None
         if value is not None:
-            values[config.name] = str(value).lower() if isinstance(value, bool) else str(value)
+            values[config.name] = as_text(value)
     return {name: value for name, value in values.items() if value != configs[name].default}
 
 
@@ -250,7 +251,9 @@ def describe_broker(dynamic: Mapping[str, str], static: Mapping[str, str]) -> li
     ]
 
 
-def describe_group(overrides: Mapping[str, str], static: Mapping[str, str]) -> list[Described]:
+def describe_group(
+    overrides: Mapping[str, str], dynamic: Mapping[str, str], static: Mapping[str, str]
+) -> list[Described]:
     """All group configs of a group that sets `overrides`."""
     described = []
     for config in GROUP_CONFIGS.values():
@@ -259,6 +262,7 @@ def describe_group(overrides: Mapping[str, str], static: Mapping[str, str]) -> l
             Source(name, values[name], source)
             for name, values, source in (
                 (config.name, overrides, ConfigSource.GROUP),
+                *([(RULES[config.setting], dynamic, ConfigSource.DYNAMIC_DEFAULT_BROKER)] if config.setting else []),
                 (broker, static, ConfigSource.STATIC_BROKER),
                 (broker, {broker: config.default}, ConfigSource.DEFAULT),
             )

@@ -13,6 +13,7 @@ from redbroker.engine.redis.inspection import check_memory, check_quorum, inspec
 from redbroker.engine.storage_url import storage_name
 from redbroker.errors import KafkaError
 from redbroker.operations.exposure import RENEW, check_workers, ending_certificates
+from redbroker.operations.rules import check_rules
 from redbroker.operations.tier_findings import check_tier
 
 if TYPE_CHECKING:
@@ -47,7 +48,10 @@ async def examine(settings: Settings, *, uses_bucket: bool = True) -> tuple[dict
                 "topics": len(engine.topics.all()),
                 "cluster_id": engine.cluster_id,
             }
-            found = [*engine.findings, *await check_memory(storage, settings), *await check_exposure(storage, settings)]
+            own = await engine.own_rules.read()
+            facts |= {"own_rules": [f"{config}={value}" for config in own for value in own[config]]} if own else {}
+            found = [*engine.findings, *await check_memory(storage, engine.settings), *check_rules(engine, own)]
+            found += await check_exposure(storage, settings)
             found += [*await check_quorum(storage), *check_workers(engine.workers.live())]
             found += [
                 Finding("note", address, "this worker has ended, but was not stopped",

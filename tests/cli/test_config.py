@@ -1,9 +1,10 @@
-"""`redbroker config` changes what applies to all workers, or to a group, without Java and without a worker."""
+"""`redbroker cluster config` and `redbroker config` change broker and group configs, without Java or a worker."""
 
 from __future__ import annotations
 
 import pytest
 
+from redbroker.kafka_configs.tables import RULES
 from tests.support.command import command
 from tests.support.servers import Server
 
@@ -50,3 +51,52 @@ def test_a_wrong_name_changes_nothing(words: str, reason: str) -> None:
     assert result.code == 1
     assert reason in result.err
     assert command("config", "--format", "json").json == []
+
+
+def stored() -> dict[str, str]:
+    return {row["config"]: row["value"] for row in command("config", "--format", "json").json}
+
+
+def test_all_rules_are_shown_with_their_source_whatever_the_settings_of_the_command_are(monkeypatch) -> None:
+    monkeypatch.setenv("REDBROKER_NUM_PARTITIONS", "7")
+    words = "--set REDBROKER_OFFSETS_RETENTION_MINUTES=30d --set memory.refuse.share=90% --set log.retention.ms=1s"
+    rows = command("cluster", "config", *words.split(), "--format", "json").json
+    shown = {row["config"]: (row["value"], row["source"]) for row in rows}
+    assert shown.keys() == {*RULES.values(), "log.retention.ms"}
+    assert shown["num.partitions"] == ("4", "default")
+    assert stored() == {"offsets.retention.minutes": "43200", "memory.refuse.share": "0.9", "log.retention.ms": "1000"}
+    assert all(shown[name] == (value, "cluster") for name, value in stored().items())
+
+
+@pytest.mark.parametrize(
+    ("words", "reason"),
+    [
+        ("num.partitions=0", "num.partitions = '0' is wrong: the minimum is 1"),
+        ("num.partitions=", "expected a whole number"),
+        ("group.share.isolation.level=all", "expected read_uncommitted or read_committed"),
+        ("group.consumer.heartbeat.interval.ms=45s", "must be less than group.consumer.session.timeout.ms (45000)"),
+        ("group.consumer.session.timeout.ms=10s", "does not fit the configs of the group slow"),
+        ("group.min.session.timeout.ms=1h", "must not exceed group.max.session.timeout.ms"),
+        ("memory.refuse.share=0.5", "memory.throttle.share (0.85) must not exceed memory.refuse.share (0.5)"),
+        ("group.share.dlq.topic=orders", "must begin with errors.deadletterqueue.topic.name.prefix (dlq.)"),
+        ("group.share.heartbeat.interval.ms=30d", "the maximum is 2147483647"),
+    ],
+)
+def test_a_rule_that_is_wrong_or_contradicts_another_one_changes_nothing(words: str, reason: str) -> None:
+    assert command("config", "--group", "slow", "--set", "consumer.heartbeat.interval.ms=15s").code == 0
+    result = command("cluster", "config", "--set", "tier.upload.ms=1m", "--set", words)
+    assert (result.code, stored()) == (1, {})
+    assert reason in result.err
+
+
+def test_a_file_is_loaded_and_the_output_can_be_loaded_again(tmp_path) -> None:
+    file = tmp_path / "redbroker.toml"
+    file.write_text('storage_url = "redis://:secret@host"\nnum_partitions = 12\nauto_create_topics = false\n')
+    assert "12" in command("cluster", "config", "--load", str(file), "--dry-run").out
+    assert stored() == {}
+    loaded = command("cluster", "config", "--load", str(file), "--set", "num.partitions=6", "--format", "json")
+    assert loaded.err == "note: not loaded, because the cluster does not store them: storage_url\n"
+    assert stored() == {"num.partitions": "6", "auto.create.topics.enable": "false"}
+    file.write_text(loaded.out)
+    command("cluster", "config", "--unset", "num_partitions")
+    assert command("cluster", "config", "--load", str(file), "--format", "json").json == loaded.json

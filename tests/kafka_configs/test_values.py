@@ -112,8 +112,8 @@ def test_checks_raise_no_other_error(value):
 
 
 def test_a_read_only_broker_config_cannot_be_altered():
-    with pytest.raises(KafkaError, match=r"num\.partitions cannot be changed"):
-        parse_broker_config("num.partitions", "3")
+    with pytest.raises(KafkaError, match=r"node\.id cannot be changed"):
+        parse_broker_config("node.id", "3")
     assert parse_broker_config("log.retention.ms", "60000") == "60000"
     assert parse_broker_config("max.connections", "5") == "5"
 
@@ -156,7 +156,7 @@ def test_a_broker_is_described_with_the_settings_of_the_worker():
     described = {each.name: each for each in describe_broker({"log.retention.ms": "9"}, static)}
     assert described.keys() == BROKER_CONFIGS.keys()
     assert (described["num.partitions"].value, described["num.partitions"].source) == ("7", ConfigSource.STATIC_BROKER)
-    assert described["num.partitions"].read_only
+    assert described["node.id"].read_only
     assert described["auto.create.topics.enable"].value == "false"
     assert described["node.id"].value == "3"
     assert described["message.max.bytes"].source is ConfigSource.DEFAULT
@@ -175,7 +175,9 @@ def test_changed_settings_appear_as_static_broker_configs():
 def test_a_group_is_described_with_the_settings_of_the_worker():
     """Kafka has no broker config for some of them, so their source is the group config itself."""
     static = static_configs(Settings(group_share_auto_offset_reset="earliest", group_share_delivery_count_limit=9))
-    described = {each.name: each for each in describe_group({"share.isolation.level": "read_committed"}, static)}
+    own, rules = {"share.isolation.level": "read_committed"}, {"group.share.renewals": "false"}
+    described = {each.name: each for each in describe_group(own, rules, static)}
+    assert described["share.renew.acknowledge.enable"][1:3] == ("false", ConfigSource.DYNAMIC_DEFAULT_BROKER)
     sources = {
         name: [(each.name, each.value, each.source) for each in described[name].synonyms]
         for name in ("share.auto.offset.reset", "share.delivery.count.limit", "share.isolation.level")

@@ -1,6 +1,7 @@
 """AlterConfigs: Replaces all configs of a topic, a group or the cluster. Newer clients use IncrementalAlterConfigs.
 
-* A config that is not in the request gets its default value.
+* A config that is not in the request gets its default value. Broker configs that are read-only in Kafka stay, because
+  programs do not expect to reset them.
 * Each resource has its own error. If one of its configs is invalid, none of them changes. With validate_only, the
   worker only checks the request.
 * A resource or a config that occurs twice and a null value are INVALID_REQUEST. An unknown config and an invalid value
@@ -19,6 +20,7 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.config_resources import ALTER_RIGHTS, Changes, Current, alter, required_value
 from redbroker.errors import ErrorCode, KafkaError
+from redbroker.kafka_configs.tables import OWN_DYNAMIC
 
 API = api(
     key=33,
@@ -66,12 +68,12 @@ def replace_all(resource: Any, current: Current) -> Changes:
     """
     wanted = {entry.name: required_value(entry.value, entry.name) for entry in resource.configs}
     changed = {name: value for name, value in wanted.items() if not is_unchanged_constant(name, value, current)}
-    return Changes(changed, [name for name in current.own if name not in changed])
+    return Changes(changed, [name for name in current.own if name not in changed and name not in OWN_DYNAMIC])
 
 
 def is_unchanged_constant(name: str, value: str, current: Current) -> bool:
     config = current.table.get(name)
-    return config is not None and not config.dynamic and value == current.value(name)
+    return config is not None and (not config.dynamic or name in OWN_DYNAMIC) and value == current.value(name)
 
 
 def result(resource: Any, error: KafkaError | None) -> Any:

@@ -111,7 +111,7 @@ async def create_topic(wanted: Any, validate_only: bool, ctx: RequestContext) ->
     if unset := [name for name, value in configs.items() if value is None]:
         raise KafkaError(ErrorCode.INVALID_CONFIG, f"Null value not supported for topic configs: {unset[0][:249]}")
     partitions = assigned_partitions(wanted, ctx) if wanted.assignments else requested_partitions(wanted, ctx)
-    count = partitions or ctx.settings.num_partitions
+    count = partitions or ctx.engine.settings.num_partitions
     ctx.broker.quotas.change_partitions(count, ctx, rejects=ctx.version >= QUOTA_ERROR_SINCE)
     if validate_only:
         return await topics.create(wanted.name, partitions, configs, validate_only=True)

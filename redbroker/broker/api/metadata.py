@@ -131,7 +131,7 @@ async def find_wanted(request: Any, ctx: RequestContext) -> Sequence[Any]:
         return [topic for name, topic in existing.items() if ctx.allows(Right.DESCRIBE_TOPIC, name, quiet=True)]
     if ctx.version < IDS_SINCE and any(each.name is None or each.topic_id != NULL_UUID for each in request.topics):
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"Version {ctx.version} of Metadata does not support topic ids.")
-    create = ctx.settings.auto_create_topics and request.allow_auto_topic_creation
+    create = ctx.engine.settings.auto_create_topics and request.allow_auto_topic_creation
     # Clients store the topics in a map, so a topic that occurs twice is returned once.
     distinct = {each.name if each.topic_id == NULL_UUID else each.topic_id: each for each in request.topics}
     keys = [NULL_UUID if key is None else key for key in distinct]
@@ -160,8 +160,9 @@ async def create_or_reject(wanted: Any, code: ErrorCode, create: bool, ctx: Requ
         raise KafkaError(code)
     if not ctx.allows(Right.CREATE_CLUSTER, quiet=True):
         ctx.require(Right.CREATE_TOPIC, wanted.name)
-    ctx.broker.quotas.change_partitions(ctx.settings.num_partitions, ctx, rejects=True)  # the client retries
-    creating = partial(ctx.changing, "create topic", topic=wanted.name, partitions=str(ctx.settings.num_partitions))
+    partitions = ctx.engine.settings.num_partitions
+    ctx.broker.quotas.change_partitions(partitions, ctx, rejects=True)  # the client retries
+    creating = partial(ctx.changing, "create topic", topic=wanted.name, partitions=str(partitions))
     return await ctx.engine.topics.ensure(wanted.name, creating=creating)
 
 

@@ -122,7 +122,8 @@ def describe(resource_type: int, name: str, ctx: RequestContext) -> list[Describ
     if resource_type == ConfigResourceType.GROUP:
         if not name:
             raise invalid("Group name must not be empty")
-        return sorted(describe_group(ctx.engine.topics.configs.of_group(name), static(ctx)))
+        configs = ctx.engine.topics.configs
+        return sorted(describe_group(configs.of_group(name), configs.broker, static(ctx)))
     worker = find_worker(resource_type, name, ctx)
     described = sorted(describe_broker(ctx.engine.topics.configs.broker, static(ctx, worker)))
     if worker is None:  # as in Kafka, the defaults of the cluster are only those that clients have set

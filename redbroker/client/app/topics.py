@@ -72,7 +72,7 @@ class AppTopics:
         ours = name in self._declared or any(
             name in (each.dlq, each.topic.name, *each.retry_topics) for each in self._users
         )
-        if not ours or not self._engine.settings.auto_create_topics:
+        if not ours or not topics.configs.client_creates_topics:
             return
         async with self._creating:
             if topics.get(name) is None:

@@ -76,11 +76,21 @@ class Membership:
         self._responded = asyncio.Event()
         self._ended = False
         self._is_joining = False  # the group may have accepted this member, but its response has not arrived
-        settings = engine.groups.settings_of(self.group)
-        self._session_s = (config.session_timeout_ms or settings.group_consumer_session_timeout_ms) / 1000
-        interval_ms = config.heartbeat_interval_ms or settings.group_consumer_heartbeat_interval_ms
-        self._interval_s = min(interval_ms / 1000, self._session_s / 3)
-        self._rebalance_interval_s = min(settings.group_consumer_settle_interval_ms / 1000, self._interval_s)
+
+    @property
+    def _session_s(self) -> float:
+        """The session timeout. The configs of the group and of the cluster can change at any time."""
+        settings = self._engine.groups.settings_of(self.group)
+        return (self._config.session_timeout_ms or settings.group_consumer_session_timeout_ms) / 1000
+
+    @property
+    def _interval_s(self) -> float:
+        """The time until the next heartbeat."""
+        settings = self._engine.groups.settings_of(self.group)
+        interval_ms = self._config.heartbeat_interval_ms or settings.group_consumer_heartbeat_interval_ms
+        if not self.reconciled:
+            interval_ms = min(interval_ms, settings.group_consumer_settle_interval_ms)
+        return min(interval_ms / 1000, self._session_s / 3)
 
     @property
     def rebalancing(self) -> bool:
@@ -104,8 +114,7 @@ class Membership:
                 except KafkaError as error:
                     await self._handle_error(error, unreleased_until_s)
                     continue
-                wait_s = self._interval_s if self.reconciled else self._rebalance_interval_s
-                await self._wakeup.wait(self._engine.groups.wait_for_change(self.group, version, wait_s))
+                await self._wakeup.wait(self._engine.groups.wait_for_change(self.group, version, self._interval_s))
                 await asyncio.sleep(random.uniform(0, SPREAD_S))
         finally:
             unwatch()

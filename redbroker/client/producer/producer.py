@@ -80,13 +80,12 @@ class Producer:
             engine = self._engine = self._connection.engine
             self._stack = stack.pop_all()
         self._state = ProducerState(engine, self.config, self._pool, self._connection.clock)
-        self._topics = KnownTopics(self._state, self._connection.settings.auto_create_topics)
+        self._topics = KnownTopics(self._state)
         self._sessions = TransactionalSessions(
             self._state,
             self._transactional_id,
             self._encode,
             self._send_encoded,
-            may_create=self._connection.settings.auto_create_topics,
             lasting=self.config.transactional_id is not None,
         )
         self._unwatch = engine.topics.watch(self._topics_changed)

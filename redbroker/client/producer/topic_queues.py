@@ -95,12 +95,12 @@ class PendingRecord(NamedTuple):
 class KnownTopics:
     """The topics of a producer, by name. `outdated` is set when a topic has changed; then call `refresh`."""
 
-    def __init__(self, state: ProducerState, may_create: bool) -> None:
+    def __init__(self, state: ProducerState) -> None:
         config = state.config
         self.by_name: dict[str, TopicQueues] = {}
         self.outdated = False
         self.look_ups = Tasks()
-        self._state, self._topics, self._may_create = state, state.engine.topics, may_create
+        self._state, self._topics = state, state.engine.topics
         self._timeout_s = min(max(config.max_block_ms, LOOK_UP_MS_MIN), config.delivery_timeout_ms) / 1000
         self._pending: dict[str, list[PendingRecord]] = {}
 
@@ -154,7 +154,7 @@ class KnownTopics:
     async def find(self, name: str) -> Topic:
         """Look a topic up in Redis, and create it if that is allowed. Retries while Redis is unreachable."""
         failure = KafkaError(ErrorCode.REQUEST_TIMED_OUT, "Redis has not replied yet.")
-        find = self._topics.ensure if self._may_create else self._topics.find
+        find = self._topics.ensure if self._topics.configs.client_creates_topics else self._topics.find
 
         def again(error: KafkaError) -> bool:
             nonlocal failure

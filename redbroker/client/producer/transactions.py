@@ -86,13 +86,13 @@ class TransactionalSession:
     commit may have succeeded or not, because Redis did not respond. `lasting`: a restarted process uses the same id.
     """
 
-    def __init__(self, name: str, of_producer: ProducerState, send: Send, *, may_create: bool, lasting: bool) -> None:
+    def __init__(self, name: str, of_producer: ProducerState, send: Send, *, lasting: bool) -> None:
         self._lasting = lasting
         self.name, self._config, self._send = name, of_producer.config, send
         self._transactions = of_producer.engine.transactions
         self._writes = of_producer.engine.transactional_writes
         self.state = TransactionState(of_producer, name)
-        self.topics = KnownTopics(self.state, may_create)
+        self.topics = KnownTopics(self.state)
         self.undecided = False
         self._open = asyncio.Lock()  # held from `begin` to the end of the transaction
         self._owner: asyncio.Task[Any] | None = None  # the task that has called `begin`
@@ -292,11 +292,9 @@ class TransactionalSession:
 class TransactionalSessions:
     """The transactional ids that a producer uses, and how it encodes records."""
 
-    def __init__(
-        self, state: ProducerState, default_name: str, encode: Encode, send: Send, *, may_create: bool, lasting: bool
-    ) -> None:
+    def __init__(self, state: ProducerState, default_name: str, encode: Encode, send: Send, *, lasting: bool) -> None:
         self._state, self._default_name, self.encode, self._send = state, default_name, encode, send
-        self._may_create, self._lasting = may_create, lasting
+        self._lasting = lasting
         self.cluster_id = state.engine.cluster_id
         self._by_name: WeakValueDictionary[str, TransactionalSession] = WeakValueDictionary()
         self._own: TransactionalSession | None = None
@@ -306,7 +304,7 @@ class TransactionalSessions:
         session = self._by_name.get(name or self._default_name)
         if session is None:
             session = TransactionalSession(
-                name or self._default_name, self._state, self._send, may_create=self._may_create,
+                name or self._default_name, self._state, self._send,
                 lasting=lasting if name else self._lasting,
             )  # fmt: skip
             self._by_name[session.name] = session

@@ -3,24 +3,36 @@
 Redis stores them in two hashes: broker configs by name, and group configs such as `consumer.session.timeout.ms` in the
 fields `<config>:<group>`. They are read together with the topics. As in Kafka, a group can have configs before it
 exists, and keeps them when it is deleted.
+
+Some broker configs are rules of the cluster (`redbroker/cluster_rules.py`). Their values replace those in the settings
+of the engine, which all its parts share. So a part reads such a setting when it needs it, and does not keep the value.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
+from redbroker.config import Settings
 from redbroker.errors import ErrorCode, KafkaError
-from redbroker.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS
+from redbroker.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, OWN_DYNAMIC, RULES
 from redbroker.kafka_configs.values import group_settings, parse_broker_config, parse_group_config, readable
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.cluster.durability import Durability
     from redbroker.engine.keys import MetaKeys
 
 BROKER_CONFIGS_MAX = 1_000
 NONE: Mapping[str, str] = {}
+DLQ_PREFIX = RULES["group_share_dlq_prefix"]
+ORDERS = (
+    ("group_consumer_heartbeat_interval_ms", "group_consumer_session_timeout_ms", 1),
+    ("group_share_heartbeat_interval_ms", "group_share_session_timeout_ms", 1),
+    ("group_min_session_timeout_ms", "group_max_session_timeout_ms", 0),
+    ("memory_throttle_share", "memory_refuse_share", 0),
+    ("num_partitions", "partitions_max", 0),
+)
+"""The first setting must be below the second one by at least the number."""
 
 Store = Callable[[bytes, Mapping[str, str | None]], Awaitable[None]]
 Check = Callable[[Mapping[str, str]], None]
@@ -42,10 +54,17 @@ class Configs:
     ) -> None:
         self._settings, self._durability, self._keys = settings, durability, keys
         self._store, self._check_broker = store, check_broker
+        self.own_settings = settings.model_copy(update={})
+        """The settings of this process, without the rules of the cluster."""
         self.broker: Mapping[str, str] = {}
         """The broker configs, which apply to all workers."""
         self._groups: dict[str, dict[str, str]] = {}
         self._group_settings: dict[str, Settings] = {}  # created when first needed
+
+    @property
+    def client_creates_topics(self) -> bool:
+        """Whether the SDK creates a topic when it first uses it. As in Kafka, client and cluster must both allow it."""
+        return self.own_settings.auto_create_topics and self._settings.auto_create_topics
 
     def groups(self) -> list[str]:
         """The groups that have configs."""
@@ -56,23 +75,26 @@ class Configs:
         return self._groups.get(group, NONE)
 
     def group_settings(self, group: str) -> Settings:
-        """The settings for a group: those of this worker, replaced by the group's configs."""
+        """The settings for a group: those of the engine, replaced by the group's configs."""
         if group in self._groups and group not in self._group_settings:
             self._group_settings[group] = self._settings.model_copy(update=group_settings(self._groups[group]))
         return self._group_settings.get(group, self._settings)
 
     def read(self, broker: Mapping[str, bytes], groups: Mapping[str, bytes]) -> bool:
-        """Replace all configs by those of the hashes. Returns whether a group's configs have changed."""
+        """Replace all configs by those of the hashes. Returns whether the settings for a group may have changed."""
         set = {name: value.decode() for name, value in broker.items()}
         others = {name: value for name, value in set.items() if name not in BROKER_CONFIGS}  # for plugins of clients
-        self.broker = others | readable(BROKER_CONFIGS, set)
+        before, usable = self._settings.model_copy(update={}), readable(BROKER_CONFIGS, set)
+        self.broker = others | {name: value for name, value in usable.items() if not _wrong_rule(name, value)}
+        ruled = vars(self._ruled_by(self.broker))
+        vars(self._settings).update({name: ruled[name] for name in RULES})
         self._durability.use_broker_configs(self.broker)
         by_group: dict[str, dict[str, str]] = {}
         for field, value in groups.items():
             name, _, group = field.partition(":")
             by_group.setdefault(group, {})[name] = value.decode()
         known = {group: readable(GROUP_CONFIGS, stored) for group, stored in by_group.items()}
-        if known == self._groups:
+        if known == self._groups and before == self._settings:
             return False
         self._groups, self._group_settings = known, {}
         return True
@@ -87,6 +109,7 @@ class Configs:
             raise KafkaError(ErrorCode.POLICY_VIOLATION, f"{BROKER_CONFIGS_MAX} broker configs are set already.")
         changed: dict[str, str | None] = dict.fromkeys(unset) | parsed
         after = {name: value for name, value in {**self.broker, **changed}.items() if value is not None}
+        self._check_rules(parsed, after)
         self._check_broker(after)
         if validate_only:
             return
@@ -117,6 +140,46 @@ class Configs:
         if not validate_only:
             await self._store(self._keys.group_configs, {f"{name}:{group}": value for name, value in changed.items()})
 
+    def _ruled_by(self, broker: Mapping[str, str]) -> Settings:
+        """The settings of this process with the rules in these broker configs."""
+        names = {name: str(OWN_DYNAMIC[name].setting) for name in broker.keys() & OWN_DYNAMIC.keys()}
+        rules = {setting: Settings.model_fields[setting].parse(broker[name]) for name, setting in names.items()}
+        return self.own_settings.model_copy(update=rules)
+
+    def _check_rules(self, changes: Mapping[str, str], broker: Mapping[str, str]) -> None:
+        """Raise INVALID_REQUEST if a new value is wrong, or if the change to `broker` causes a contradiction."""
+        for name, value in changes.items():
+            if reason := _wrong_rule(name, value):
+                raise KafkaError(ErrorCode.INVALID_REQUEST, f"{name} = {value!r:.100} is wrong: {reason}.")
+        before = {*self._contradictions(self._settings)}
+        for problem in self._contradictions(self._ruled_by(broker)):
+            if problem not in before:
+                raise KafkaError(ErrorCode.INVALID_REQUEST, problem)
+
+    def _contradictions(self, settings: Settings) -> Iterator[str]:
+        """Return why these rules do not fit together, or do not fit the configs of a group."""
+        for lower, higher, gap in ORDERS:
+            low, high = getattr(settings, lower), getattr(settings, higher)
+            if low + gap > high:
+                order = "be less than" if gap else "not exceed"
+                yield f"{RULES[lower]} ({low}) must {order} {RULES.get(higher, higher)} ({high})."
+        topic, prefix = settings.group_share_dlq_topic, settings.group_share_dlq_prefix
+        if topic and not topic.startswith(prefix):
+            yield f"group.share.dlq.topic ({topic}) must begin with {DLQ_PREFIX} ({prefix})."
+        for group, own in self._groups.items():
+            if problem := _problem(group, settings.model_copy(update=group_settings(own))):
+                yield f"This does not fit the configs of the group {group}: {problem}"
+
+
+def _wrong_rule(name: str, value: str) -> str | None:
+    """Return why a rule of the cluster cannot have this value."""
+    try:
+        if name in OWN_DYNAMIC:
+            Settings.model_fields[str(OWN_DYNAMIC[name].setting)].parse(value)
+    except ValueError as reason:
+        return str(reason)
+    return None
+
 
 def _problem(group: str, settings: Settings) -> str | None:
     """Return why the configs of a group do not fit together."""
@@ -126,8 +189,5 @@ def _problem(group: str, settings: Settings) -> str | None:
             return f"{session} must be greater than {heartbeat}.".replace("_", ".")
     topic, prefix = settings.group_share_dlq_topic, settings.group_share_dlq_prefix
     if topic and topic != dlq_of(group) and not topic.startswith(prefix):
-        return (
-            f"errors.deadletterqueue.topic.name = {topic} is wrong: the name must begin with {prefix} (setting"
-            " group_share_dlq_prefix)."
-        )
+        return f"errors.deadletterqueue.topic.name = {topic} is wrong: it must begin with {prefix} ({DLQ_PREFIX})."
     return None

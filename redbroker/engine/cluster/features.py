@@ -17,8 +17,10 @@ FEATURES: Levels = (("group.version", 1), ("share.version", 2), ("transaction.ve
 
 `share.version` 2 includes dead letters (KIP-1191). `transaction.version` 2 is the second protocol (KIP-890).
 """
-ANNOUNCED: Levels = tuple(sorted((*FEATURES, (FEATURE, LEVEL))))
-"""What each worker announces. The last one is not a feature of Kafka: see level.py."""
+FOLLOWS_RULES = "redbroker.rules"
+"""Not a feature of Kafka: the worker uses the rules of the cluster. Older ones use only their settings."""
+ANNOUNCED: Levels = tuple(sorted((*FEATURES, (FOLLOWS_RULES, 1), (FEATURE, LEVEL))))
+"""What each worker announces. For the last one, see level.py."""
 UNANNOUNCED: Levels = (("group.version", 1),)
 """The levels of workers that announce none, because their version is older."""
 TIER = "redbroker.tier"

@@ -63,7 +63,7 @@ class Pressure:
         return KafkaError(
             ErrorCode.KAFKA_STORAGE_ERROR,
             f"Redis at {address} has used {self.shares[address]:.0%} of its maxmemory. RedBroker rejects records"
-            " (memory_refuse_share) until retention has deleted enough. Retry later, or raise maxmemory.",
+            " (memory.refuse.share) until retention has deleted enough. Retry later, or raise maxmemory.",
         )
 
     def throttle_ms(self, key: bytes) -> int:

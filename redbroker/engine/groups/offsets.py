@@ -84,7 +84,7 @@ class Offsets:
         """
         longest = self._settings.offset_metadata_characters_max
         too_large = KafkaError(
-            ErrorCode.OFFSET_METADATA_TOO_LARGE, f"The metadata exceeds offset_metadata_characters_max ({longest})."
+            ErrorCode.OFFSET_METADATA_TOO_LARGE, f"The metadata exceeds offset.metadata.max.bytes ({longest})."
         )
         errors = [too_large if java_length(each.metadata) > longest else None for each in commits]
         words: list[Any] = []

@@ -80,29 +80,34 @@ class Janitor:
 
     async def run(self) -> None:
         """Run all tasks at their intervals, and more often while memory is short; never returns."""
-        await asyncio.gather(self._every(self._settings.retention_check_ms, self.trim, self._pressure.short),
-                             self._every(self._settings.retention_bytes_check_ms, self.trim_by_size),
-                             self._every(self._settings.compaction_check_ms, self.compact))  # fmt: skip
+        settings = self._settings
+        await asyncio.gather(self._every(lambda: settings.retention_check_ms, self.trim, self._pressure.short),
+                             self._every(lambda: settings.retention_bytes_check_ms, self.trim_by_size),
+                             self._every(lambda: settings.compaction_check_ms, self.compact))  # fmt: skip
 
     async def _every(
-        self, interval_ms: int, work: Callable[[], Awaitable[None]], at_once: asyncio.Event | None = None
+        self, interval_ms: Callable[[], int], work: Callable[[], Awaitable[None]], at_once: asyncio.Event | None = None
     ) -> None:
         """Call `work` at this interval, and as soon as `at_once` is set."""
         while True:
-            pause_s = interval_ms / 1000 * random.uniform(0.8, 1.2)
-            if self._pressure.active:
-                await asyncio.sleep(min(pause_s / SPEEDUP, SHORT_INTERVAL_S))
-            elif at_once is None:
-                await asyncio.sleep(pause_s)
-            else:
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(at_once.wait(), pause_s)
+            await self._pause(interval_ms, at_once or asyncio.Event())
             try:
                 await work()
             except KafkaError as error:
                 log.debug("A round of the janitor ended early: %s", error)
             except Exception:
                 log.exception("A round of the janitor failed")
+
+    async def _pause(self, interval_ms: Callable[[], int], at_once: asyncio.Event) -> None:
+        """Wait for about one interval, which a new rule of the cluster can change meanwhile."""
+        now, factor = asyncio.get_running_loop().time, random.uniform(0.8, 1.2) / 1000
+        if self._pressure.active:
+            await asyncio.sleep(min(interval_ms() * factor / SPEEDUP, SHORT_INTERVAL_S))
+            return
+        began_s = now()
+        while not at_once.is_set() and (left_s := began_s + interval_ms() * factor - now()) > 0:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(at_once.wait(), min(left_s, self._settings.metadata_refresh_ms / 1000))
 
     def own_partitions(self) -> Iterator[Partition]:
         """The partitions that this process must clean."""

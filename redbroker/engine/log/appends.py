@@ -30,6 +30,7 @@ from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import PRODUCER_AT, Buffer, read_header
 
 if TYPE_CHECKING:
+    from redbroker.config import Settings
     from redbroker.engine.log.watermark import Watermark
     from redbroker.engine.storage import Argument, PendingReply, Storage
 
@@ -178,13 +179,12 @@ class Appends:
         storage: Storage,
         watermark: Watermark,
         reopen: Callable[[Partition], Awaitable[None]],
-        expiration_s: int,
-        producers_max: int,
+        settings: Settings,
     ) -> None:
         self._storage = storage
         self._watermark = watermark
         self._reopen = reopen
-        self._limits = (expiration_s, producers_max)
+        self._settings = settings
         self._copies_acked = 1 if storage.keeps_in_sync else 2
         """From so many copies on, a call waits for replicas."""
         self._worker_gone_until_s = 0.0
@@ -224,7 +224,7 @@ class Appends:
             self._script,
             (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail, *keys.transactional, keys.stable,
              keys.delayed, keys.delayed_batches, keys.unique),
-            (partition.topic.hex, copies, others, *self._limits, replicas, *watermark, 0, b""),
+            (partition.topic.hex, copies, others, *self._limits(), replicas, *watermark, 0, b""),
             replicas=copies - 1, timeout_ms=timeout_ms,
         )  # fmt: skip
         if len(reply) > REPLY_HEAD:
@@ -246,6 +246,10 @@ class Appends:
             for call in calls.values():
                 call.fail(closed())
         self._early.clear()
+
+    def _limits(self) -> tuple[int, int]:
+        """For how many seconds a partition remembers a producer, and how many of them."""
+        return self._settings.producer_id_expiration_ms // 1000, self._settings.producers_max
 
     def _flush(self) -> None:
         collected, self._collected = self._collected, {}
@@ -276,7 +280,7 @@ class Appends:
         names: tuple[bytes, ...] = (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail)
         if call.transaction:
             names = (*names, *keys.transactional, keys.stable)
-        args: list[Argument] = [partition.topic.hex, copies, others, *self._limits, replicas, *watermark]
+        args: list[Argument] = [partition.topic.hex, copies, others, *self._limits(), replicas, *watermark]
         args += (int(alone), call.transaction)
         for group in call.groups:
             args += group.batches

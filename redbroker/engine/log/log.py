@@ -141,8 +141,7 @@ class Log:
             storage,
             self._watermark,
             self.partitions.reopen,
-            settings.producer_id_expiration_ms // 1000,
-            settings.producers_max,
+            settings,
         )
 
     def keep_recent(self, bytes_max: int) -> RecentRecords:

@@ -291,7 +291,7 @@ def check_topics(
         more = f" and {len(names) - 1} more" if names[1:] else ""
         places.append((f"topic {names[0]}{more}", f"redbroker topic config TOPIC --unset {MIN_INSYNC}"))
     required = int((broker_configs or {}).get(MIN_INSYNC, 0))
-    unset = f"redbroker config --unset {MIN_INSYNC}"
+    unset = f"redbroker cluster config --unset {MIN_INSYNC}"
     if required > copies:
         places.append(("broker configs", unset))
     found = [

@@ -162,7 +162,7 @@ class Transactions:
         if not 0 < timeout_ms <= longest_ms:
             raise KafkaError(
                 ErrorCode.INVALID_TRANSACTION_TIMEOUT,
-                f"transaction.timeout.ms must be 1 to {longest_ms} (transaction_timeout_ms_max), not {timeout_ms}.",
+                f"transaction.timeout.ms must be 1 to {longest_ms} (transaction.max.timeout.ms), not {timeout_ms}.",
             )
         await self._list(name, timeout_ms)
         event = InitProducer(timeout_ms, self._new_producer_id(), known, outlives_restore)

@@ -131,3 +131,10 @@ async def test_another_worker_returns_the_change_at_once(workers: list[DirectWor
         assert await alter(workers[number % 2], a_resource(TOPIC, "orders", retention_ms=str(number))) == ["NONE"]
         response = await workers[1 - number % 2].send(describe_configs.API, 4, resources=wanted)
         assert only(response, "results", "configs").value == str(number)
+
+
+async def test_rules_of_the_cluster_change_only_if_a_request_names_another_value(worker: DirectWorker) -> None:
+    stored = worker.engine.topics.configs
+    assert await alter(worker, a_resource(BROKER, "", offsets_retention_minutes="60", num_partitions="2")) == ["NONE"]
+    assert await alter(worker, a_resource(BROKER, "", log_retention_ms="5")) == ["NONE"]
+    assert stored.broker == {"offsets.retention.minutes": "60", "log.retention.ms": "5"}

@@ -73,7 +73,7 @@ async def test_a_broker_returns_its_settings_and_its_own_addresses(worker: Direc
     assert set(configs) == set(BROKER_CONFIGS)
     assert (configs["node.id"].value, configs["broker.id"].value) == (here, here)
     assert configs["num.partitions"].value == str(worker.engine.settings.num_partitions)
-    assert configs["num.partitions"].config_source == 4 and configs["num.partitions"].read_only
+    assert configs["num.partitions"].config_source == 4 and configs["node.id"].read_only
     assert not configs["log.retention.ms"].read_only
 
 

@@ -50,6 +50,7 @@ CHANGES = {
     "topic trim orders --before end --partition 0 --yes": ["delete messages orders orders:0=0"],
     "produce new --file LINES": ["create topic new 4"],
     "config --set log.retention.ms=2d": ["change configs log.retention.ms=172800000 "],
+    "cluster config --set num_partitions=3": ["change configs num.partitions=3 "],
     "group seek billing --topic orders --to start --yes": ["move offsets billing orders:0=0 orders:1=0"],
     "group delete billing --yes": ["delete group billing"],
     "transaction abort shop --yes": ["abort transaction shop"],

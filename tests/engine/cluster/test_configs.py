@@ -8,9 +8,13 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.cluster_rules import ClusterRules
+from redbroker.config import DEFAULTS, Settings
 from redbroker.engine.cluster.configs import Configs
 from redbroker.errors import ErrorCode, KafkaError
+from redbroker.fields import fields_of
+from redbroker.kafka_configs.tables import RULES
+from redbroker.kafka_configs.values import as_text
 
 pytestmark = pytest.mark.anyio
 
@@ -68,8 +72,8 @@ async def test_a_group_can_have_configs_of_a_later_version():
     [
         ("share.heartbeat.interval.ms", "15000", "share.session.timeout.ms must be greater than"
                                                  " share.heartbeat.interval.ms."),
-        ("errors.deadletterqueue.topic.name", "jobs", "errors.deadletterqueue.topic.name = jobs is wrong: the name must"
-                                                      " begin with dlq. (setting group_share_dlq_prefix)."),
+        ("errors.deadletterqueue.topic.name", "jobs", "errors.deadletterqueue.topic.name = jobs is wrong: it must"
+                                                      " begin with dlq. (errors.deadletterqueue.topic.name.prefix)."),
     ],
 )  # fmt: skip
 async def test_the_configs_of_a_group_must_fit_together(name, value, message):
@@ -78,3 +82,20 @@ async def test_the_configs_of_a_group_must_fit_together(name, value, message):
         await worker.change_group("jobs", {name: value})
     assert (raised.value.code, raised.value.message) == (ErrorCode.INVALID_CONFIG, message)
     assert worker.groups() == []
+
+
+async def test_a_group_config_overrides_the_rule_of_the_cluster_and_this_overrides_the_setting():
+    worker = configs(group_share_delivery_count_limit=3)
+    own = {"share.delivery.count.limit:jobs": b"9", "share.session.timeout.ms:mails": b"50000"}
+    for rule, limit in (b"7", 7), (b"99", 3), (b"8", 8), (b"adaptive", 3):  # two are of a later version
+        assert worker.read({"group.share.delivery.count.limit": rule}, own)
+        limits = [worker.group_settings(name).group_share_delivery_count_limit for name in ("jobs", "mails", "others")]
+        assert limits == [9, limit, limit]
+
+
+def test_each_rule_is_a_broker_config_that_accepts_its_default():
+    assert RULES.keys() == fields_of(ClusterRules).keys()
+    rules = {config: as_text(DEFAULTS[name]).encode() for name, config in RULES.items() if DEFAULTS[name] is not None}
+    worker = configs()
+    assert not worker.read(rules, {})
+    assert worker.broker.keys() == rules.keys()

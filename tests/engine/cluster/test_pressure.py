@@ -63,7 +63,7 @@ async def test_producers_are_slowed_down_then_rejected_until_retention_frees_mem
     assert isinstance(result, KafkaError)
     assert result.code is ErrorCode.KAFKA_STORAGE_ERROR
     assert result.retriable
-    assert "memory_refuse_share" in result.message
+    assert "memory.refuse.share" in result.message
     slowed = [pause for pause in pauses if pause]
     assert len(slowed) > 5
     assert slowed == sorted(slowed)
@@ -89,7 +89,7 @@ async def test_the_first_record_of_a_new_process_is_rejected_if_memory_is_full(f
     async with Engine.open(Settings(storage_url=full.url)) as engine:
         result = await put(engine, topic)
     assert isinstance(result, KafkaError)
-    assert "RedBroker rejects records (memory_refuse_share)" in result.message
+    assert "RedBroker rejects records (memory.refuse.share)" in result.message
 
 
 async def test_old_records_are_deleted_sooner_if_memory_is_short(full: Server) -> None:

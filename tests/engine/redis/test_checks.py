@@ -120,7 +120,7 @@ def test_a_high_default_is_not_reported_as_a_config_of_topics():
     assert check_topics(topics, Durability(Settings(), 1)) == []
     [finding] = check_topics(topics, Durability(Settings(), 1), {"min.insync.replicas": "7"})
     assert finding.server == "broker configs"
-    assert "redbroker config --unset min.insync.replicas" in finding.fix
+    assert "redbroker cluster config --unset min.insync.replicas" in finding.fix
 
 
 def test_a_broker_config_below_the_number_of_copies_is_a_risk():

@@ -279,9 +279,9 @@ async def test_a_full_redis_takes_no_new_records_but_lets_members_work(valkey: S
         valkey.command("CONFIG", "SET", "maxmemory", "1mb")
         try:
             await engine.pressure.check()
-            with pytest.raises(KafkaError, match="memory_refuse_share"):
+            with pytest.raises(KafkaError, match=r"memory\.refuse\.share"):
                 await add(engine, topic, 4, 1000)
-            with pytest.raises(KafkaError, match="memory_refuse_share"):
+            with pytest.raises(KafkaError, match=r"memory\.refuse\.share"):
                 await engine.delayed.schedule(topic, "tock", Schedule("every 1", 1, a_record(3)))
             assert await engine.delayed.unschedule(topic, "tick", id=new_id())
             assert await ann.next() == [0, 1, 2]

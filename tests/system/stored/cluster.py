@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -194,6 +195,8 @@ def fill_logs(address: str, admin: Any) -> None:
     configure(admin, kafka.ResourceType.TOPIC, "meta", {"min.insync.replicas": "1", "segment.ms": "100000"})
     if HAS_ALL:
         configure(admin, kafka.ResourceType.GROUP, "g", {"consumer.session.timeout.ms": "50000"})
+    if find_spec("redbroker.cluster_rules"):
+        configure(admin, kafka.ResourceType.BROKER, "", {"num.partitions": "3", "memory.refuse.share": "0.9"})
 
 
 def configure(admin: Any, kind: Any, name: str, values: dict[str, str]) -> None:

@@ -55,7 +55,6 @@ class ShareMembership:
     async def run(self) -> None:
         """Send heartbeats until cancelled. Raises GROUP_ID_NOT_FOUND if it is a consumer group."""
         groups, backoff = self._engine.groups, Backoff(RETRY_S, RETRY_S_MAX, jitter=(0.5, 1.5))
-        interval_s = groups.settings_of(self.group).group_share_heartbeat_interval_ms / 1000
         unwatch = self._engine.topics.watch(self._wakeup.wake)
         try:
             while True:
@@ -76,6 +75,7 @@ class ShareMembership:
                         log.warning("Group %r: a heartbeat failed, and is repeated: %s", self.group, error)
                     await backoff.pause()
                     continue
+                interval_s = groups.settings_of(self.group).group_share_heartbeat_interval_ms / 1000
                 await self._wakeup.wait(groups.wait_for_change(self.group, version, interval_s))
         finally:
             unwatch()

@@ -1,0 +1,59 @@
+"""The rules of the cluster for operators: their present values, and the processes that have other ones."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from redbroker.config import DEFAULTS
+from redbroker.engine.cluster.features import FOLLOWS_RULES
+from redbroker.engine.cluster.own_rules import Values, set_command
+from redbroker.engine.redis.checks import Finding
+from redbroker.kafka_configs.tables import OWN_DYNAMIC, RULES
+from redbroker.kafka_configs.values import as_text
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+
+NAMED_MAX = 3
+
+DEFAULT_OF = {config: None if DEFAULTS[name] is None else as_text(DEFAULTS[name]) for name, config in RULES.items()}
+"""RedBroker's default of each rule. Some differ from Kafka's."""
+
+
+def some(processes: Sequence[str]) -> str:
+    """The first names of processes, and how many others there are."""
+    more = len(processes) - NAMED_MAX
+    return ", ".join(processes[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
+
+
+def older_workers(engine: Engine) -> list[str]:
+    """The live workers whose version uses only its own settings."""
+    return [f"{each.host}:{each.port}" for each in engine.workers.live() if FOLLOWS_RULES not in dict(each.features)]
+
+
+def check_rules(engine: Engine, own: Values) -> Iterator[Finding]:
+    """Find processes that disagree with the cluster, or with each other."""
+    stored, older = engine.topics.configs.broker, older_workers(engine)
+    if older and stored.keys() & OWN_DYNAMIC.keys():
+        yield Finding(
+            "note", some(older), "this worker has an older version that does not use the rules of the cluster",
+            "it uses its own settings, for example for the retention of offsets", "update it",
+        )  # fmt: skip
+    workers = {f"worker {each.host}:{each.port}" for each in engine.workers.live()} - {
+        f"worker {each}" for each in older
+    }
+    for name, config in RULES.items():
+        values = own.get(config, {})
+        without = workers.difference(*values.values())
+        for value, processes in values.items():
+            if config in stored and value != stored[config]:
+                yield Finding(
+                    "note", some(processes), f"{name} is {value} here, but the cluster has {config}={stored[config]}",
+                    "the setting has no effect", "remove the setting",
+                )  # fmt: skip
+            elif config not in stored and (len(values) > 1 or without):
+                yield Finding(
+                    "note", some(processes), f"{name} is {value} here, but not in all processes",
+                    "the result depends on the process", set_command(config, value),
+                )  # fmt: skip
