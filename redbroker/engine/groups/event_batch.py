@@ -226,9 +226,13 @@ class EventBatch:
 
 
 def begins_again(before: Session | None, after: Session) -> bool:
-    """Whether a change of the group renews the session of a member. A rebalance does not, as the member may be dead."""
-    rules = ("timeout_ms", "epoch", "expires", "keeps_deadline")
-    return before is None or any(getattr(before, name) != getattr(after, name) for name in rules)
+    """Whether a change of the group renews the session of a member. A rebalance does not, as the member may be dead.
+
+    A shorter timeout applies from the member's next heartbeat on, because only then it learns the new interval.
+    """
+    if before is None or after.timeout_ms > before.timeout_ms:
+        return True
+    return any(getattr(before, name) != getattr(after, name) for name in ("epoch", "expires", "keeps_deadline"))
 
 
 def session_text(session: Session) -> str:
