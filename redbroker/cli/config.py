@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from difflib import get_close_matches
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -17,7 +18,7 @@ from redbroker.cli.output import show
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, check_plain, pairs, with_engine
 from redbroker.errors import ErrorCode, KafkaError, UsageError, did_you_mean
-from redbroker.kafka_configs.tables import BROKER_CONFIGS, OWN_DYNAMIC
+from redbroker.kafka_configs.tables import BROKER_CONFIGS, OWN_DYNAMIC, RULES
 from redbroker.kafka_configs.values import HIDDEN, without_units
 from redbroker.logs import printable
 
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
 
 SetOption = Annotated[list[str], typer.Option("--set", metavar="NAME=VALUE", help="For example log.retention.ms=2d.")]
 UnsetOption = Annotated[list[str], typer.Option("--unset", metavar="NAME", help="Use the default again.")]
+TYPO = 0.94
+"""How similar a misspelt name is. Files of Kafka have many other names that are a little less similar."""
 DRY_RUN = "dry run: nothing was changed. The configs would be:"
 
 
@@ -105,10 +108,11 @@ def _load(path: Path) -> dict[str, str]:
 
     configs, others = read_file(path)
     if others:
-        print(
-            printable(f"note: not loaded, because the cluster does not store them: {', '.join(others)}"),
-            file=sys.stderr,
-        )
+        sentence = f"note: not loaded, because the cluster does not store them: {', '.join(others)}"
+        print(printable(sentence), file=sys.stderr)
+    for name in others:
+        if name not in BROKER_CONFIGS and (meant := get_close_matches(name, [*RULES, *BROKER_CONFIGS], 1, TYPO)):
+            print(printable(f"warning: {name} is not a config; did you mean {meant[0]}?"), file=sys.stderr)
     if others and not configs:
         raise UsageError(f"{path} has no config of the cluster; `redbroker cluster config` shows their names")
     return configs

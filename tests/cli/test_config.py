@@ -97,6 +97,8 @@ def test_a_file_is_loaded_and_the_output_can_be_loaded_again(tmp_path) -> None:
     loaded = command("cluster", "config", "--load", str(file), "--set", "num.partitions=6", "--format", "json")
     assert loaded.err == "note: not loaded, because the cluster does not store them: storage_url\n"
     assert stored() == {"num.partitions": "6", "auto.create.topics.enable": "false"}
+    file.write_text("num.partition=3")
+    assert "did you mean num.partitions?" in command("cluster", "config", "--load", str(file)).err
     file.write_text(loaded.out)
     command("cluster", "config", "--unset", "num_partitions")
     assert command("cluster", "config", "--load", str(file), "--format", "json").json == loaded.json

@@ -25,9 +25,12 @@ if TYPE_CHECKING:
 BROKER_CONFIGS_MAX = 1_000
 NONE: Mapping[str, str] = {}
 DLQ_PREFIX = RULES["group_share_dlq_prefix"]
-ORDERS = (
+INTERVALS = (
     ("group_consumer_heartbeat_interval_ms", "group_consumer_session_timeout_ms", 1),
     ("group_share_heartbeat_interval_ms", "group_share_session_timeout_ms", 1),
+)
+ORDERS = (
+    *INTERVALS,
     ("group_min_session_timeout_ms", "group_max_session_timeout_ms", 0),
     ("memory_throttle_share", "memory_refuse_share", 0),
     ("num_partitions", "partitions_max", 0),
@@ -87,6 +90,9 @@ class Configs:
         before, usable = self._settings.model_copy(update={}), readable(BROKER_CONFIGS, set)
         self.broker = others | {name: value for name, value in usable.items() if not _wrong_rule(name, value)}
         ruled = vars(self._ruled_by(self.broker))
+        for heartbeat, session, _ in INTERVALS:  # a rule can contradict a setting that only this process has
+            if ruled[heartbeat] >= ruled[session] and self.broker.keys() & {RULES[heartbeat], RULES[session]}:
+                ruled[heartbeat] = ruled[session] // 3
         vars(self._settings).update({name: ruled[name] for name in RULES})
         self._durability.use_broker_configs(self.broker)
         by_group: dict[str, dict[str, str]] = {}
@@ -151,7 +157,7 @@ class Configs:
         for name, value in changes.items():
             if reason := _wrong_rule(name, value):
                 raise KafkaError(ErrorCode.INVALID_REQUEST, f"{name} = {value!r:.100} is wrong: {reason}.")
-        before = {*self._contradictions(self._settings)}
+        before = {*self._contradictions(self._ruled_by(self.broker))}
         for problem in self._contradictions(self._ruled_by(broker)):
             if problem not in before:
                 raise KafkaError(ErrorCode.INVALID_REQUEST, problem)

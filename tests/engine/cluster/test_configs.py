@@ -99,3 +99,9 @@ def test_each_rule_is_a_broker_config_that_accepts_its_default():
     worker = configs()
     assert not worker.read(rules, {})
     assert worker.broker.keys() == rules.keys()
+
+
+def test_heartbeats_come_in_time_if_a_rule_contradicts_a_setting_of_this_process():
+    worker = configs(group_consumer_session_timeout_ms=9_000)
+    worker.read({"group.consumer.heartbeat.interval.ms": b"20000"}, {})
+    assert worker.group_settings("billing").group_consumer_heartbeat_interval_ms == 3_000
