@@ -40,6 +40,12 @@ def pytest_collection() -> Iterator[None]:
         gc.freeze()
 
 
+def pytest_collectstart(collector: pytest.Collector) -> None:
+    """anyio runs all async tests, so no test file needs its marker."""
+    if isinstance(collector, pytest.Module):
+        collector.add_marker("anyio")
+
+
 @pytest.fixture(scope="session", autouse=True)
 def own_data_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """A command without a storage URL must not open the data of the person who runs the tests."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,6 +13,8 @@ import pytest
 from redbroker.broker.api import load
 from redbroker.config import Settings
 from redbroker.engine import Engine
+from tests.support.certificates import Authority
+from tests.support.quorum import Quorum
 from tests.support.raw import Stage
 from tests.support.worker import DirectWorker
 
@@ -54,3 +57,19 @@ async def worker(valkey: Any) -> AsyncIterator[DirectWorker]:
     async with Engine.open(settings) as engine:
         await engine.workers.register("127.0.0.1", 19_092, "rack0")
         yield DirectWorker(engine, settings)
+
+
+@pytest.fixture
+async def voted(quorum: Quorum) -> AsyncIterator[DirectWorker]:
+    """A registered worker that finds its masters by the voters."""
+    settings = Settings(
+        storage_url=quorum.url, key_prefix=f"t{uuid.uuid4().hex[:12]}", metadata_refresh_ms=200, storage_retry_ms=10_000
+    )
+    async with Engine.open(settings) as engine:
+        await engine.workers.register("127.0.0.1", 19_092)
+        yield DirectWorker(engine, settings)
+
+
+@pytest.fixture
+def authority(tmp_path: Path) -> Authority:
+    return Authority(tmp_path)

@@ -34,7 +34,6 @@ def test_every_api_can_encode_an_error_in_every_version(api: Api) -> None:
         assert body
 
 
-@pytest.mark.anyio
 @pytest.mark.parametrize("api", APIS.values(), ids=lambda api: api.name)
 async def test_the_metrics_count_a_request_under_its_first_error(api: Api, worker: DirectWorker) -> None:
     values = VALUES | {"topic": "invalid name", "group": "unknown", "id": uuid.uuid4(), "api_keys": []}

@@ -34,8 +34,6 @@ from redbroker.security.quotas import PRODUCER_BYTES, QuotaEntity, pack_quotas
 from tests.support.waiting import until
 from tests.support.worker import DirectWorker, only
 
-pytestmark = pytest.mark.anyio
-
 ALICE = Session("10.0.0.7", "User:alice", "external")
 
 

@@ -53,7 +53,6 @@ from tests.support.raw import RawEngine
 from tests.support.requests import TOPIC_FIELDS, VALUES, error_codes, filled
 from tests.support.worker import DirectWorker, a_batch, only, request_frame
 
-pytestmark = pytest.mark.anyio
 load()
 
 OPEN = {"ApiVersions", "DescribeCluster", "SaslAuthenticate", "SaslHandshake"}

@@ -27,8 +27,6 @@ from tests.support.raw import (
     staged_apis,
 )
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.fixture
 def server(stage: Stage) -> Iterator[Server]:

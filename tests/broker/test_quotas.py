@@ -20,8 +20,6 @@ from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES, REQUEST_TI
 from tests.support.waiting import until
 from tests.support.worker import DirectWorker, a_batch, only, records_of
 
-pytestmark = pytest.mark.anyio
-
 ANONYMOUS = QuotaEntity("ANONYMOUS")
 BATCH = a_batch(bytes(10_000))
 

@@ -8,13 +8,9 @@ from pathlib import Path
 import pytest
 
 from redbroker.broker.authorizer import CLUSTER_NAME, ResourceType, Right
-from tests.support.command import Result, command
-from tests.support.servers import Server
+from tests.support.command import Result, as_json, command, failure
 
-
-@pytest.fixture(autouse=True)
-def _storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
+pytestmark = pytest.mark.usefixtures("storage")
 
 
 def add(*words: str) -> set[str]:
@@ -102,11 +98,11 @@ def test_remove_takes_the_flags_of_add_or_removes_all_of_a_user() -> None:
     add("alice --producer --topic orders")
     add("alice --consumer --topic orders --group billing")
     assert command("acl", "remove", "alice", "--producer", "--topic", "orders", "--yes").lines[-1] == "removed 3 ACLs"
-    assert len(command("acl", "list", "--format", "json").json) == 2
+    assert len(as_json("acl", "list")) == 2
     assert command("acl", "remove", "alice", "--dry-run").lines[-1] == "dry run: remove 2 ACLs"
     assert command("acl", "remove", "alice").code == 2  # it cannot ask
-    assert len(command("acl", "remove", "alice", "--yes", "--format", "json").json) == 2
-    assert command("acl", "list", "--format", "json").json == []
+    assert len(as_json("acl", "remove", "alice", "--yes")) == 2
+    assert as_json("acl", "list") == []
 
 
 @pytest.mark.parametrize(
@@ -131,9 +127,7 @@ def test_remove_takes_the_flags_of_add_or_removes_all_of_a_user() -> None:
     ],
 )
 def test_a_wrong_command_line_is_explained(words: str, sentence: str) -> None:
-    result = command("acl", *words.split())
-    assert result.code == 2
-    assert sentence in result.err
+    assert sentence in failure(2, "acl", *words.split())
 
 
 def test_a_group_may_have_a_comma() -> None:

@@ -16,12 +16,11 @@ from tests.support.servers import Server
 
 
 @pytest.fixture
-def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
+def storage(storage: Server) -> Server:
     command("topic", "create", "orders", "orders-eu", "visits")
 
     async def commit() -> None:
-        async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+        async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
             for name in ("billing", "billing/eu", "b$(touch x)", "b*", "-b"):
                 await engine.offsets.commit(name, [Commit("orders", 0, 0)])
             await set_password(engine, "bob", "b")
@@ -29,7 +28,7 @@ def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
             await engine.storage.call(b"rb:{meta}:streams", "HSET", "rb:{meta}:streams", "fraud", "{}")
 
     asyncio.run(commit())
-    return valkey
+    return storage
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import threading
 import time
 from pathlib import Path
@@ -21,7 +20,7 @@ from redbroker.engine.log.log import Append
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.reader import Reader
 from redbroker.wire.records import Record, build_batch
-from tests.support.command import command
+from tests.support.command import REDBROKER, command, failure
 from tests.support.servers import Server
 
 RECORD = Record(7, 1_700_000_000_000, b"k", b"v", [("a", b"1"), ("b", None)])
@@ -47,9 +46,8 @@ def test_json_encodes_binary_data_as_base64() -> None:
 
 
 @pytest.fixture
-def numbers(valkey: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def numbers(storage: Server, tmp_path: Path) -> None:
     """A topic `numbers` of two partitions: 0 to 9 in partition 0, 10 to 19 in partition 1."""
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
     command("topic", "create", "numbers", "-p", "2")
     for partition in (0, 1):
         file = tmp_path / str(partition)
@@ -79,8 +77,7 @@ def test_until_stops_before_a_position() -> None:
     for late in ("@1ms", "@2099-12-31", "1767225600"):
         assert len(command("consume", "numbers", "--until", late).lines) == 20
         assert (command("consume", "numbers", "-o", late).code == 0) == (late == "@1ms")
-    result = command("consume", "numbers", "--until", "5", "--follow")
-    assert (result.code, "choose one of them" in result.err) == (2, True)
+    assert "choose one of them" in failure(2, "consume", "numbers", "--until", "5", "--follow")
 
 
 @pytest.mark.usefixtures("numbers")
@@ -126,8 +123,7 @@ def test_an_expression_that_needs_too_long_is_rejected(tmp_path: Path, monkeypat
     (file := tmp_path / "lines").write_text(("a" * 20 + "b\n") * 100)
     command("produce", "named", "--file", str(file))
     assert len(command("consume", "named", "--grep", "^a+b$").lines) == 100
-    result = command("consume", "named", "--grep", "^(a+)+$")
-    assert (result.code, "--grep is too slow" in result.err) == (2, True)
+    assert "--grep is too slow" in failure(2, "consume", "named", "--grep", "^(a+)+$")
 
 
 @pytest.mark.usefixtures("numbers")
@@ -150,10 +146,9 @@ def test_follow_waits_for_new_records(tmp_path: Path) -> None:
 
 def command_line(*words: str) -> None:
     """A command in a process of its own: two event loops in one process would share the standard output."""
-    subprocess.run([sys.executable, "-m", "redbroker", *words], check=True, timeout=30, stdin=subprocess.DEVNULL)
+    subprocess.run([*REDBROKER, *words], check=True, timeout=30, stdin=subprocess.DEVNULL)
 
 
-@pytest.mark.anyio
 async def test_consume_survives_a_redis_master_that_is_away_for_a_moment(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,7 +187,7 @@ def test_data_does_not_control_a_terminal_and_reaches_a_pipe_unchanged(tmp_path:
     file = tmp_path / "line"
     file.write_bytes(b"k\x1b[8m=" + value)
     command("produce", "named", "--key-separator", "=", "-H", "h\x1bn=\x1bv", "--file", str(file))
-    words = [sys.executable, "-m", "redbroker", "consume", "named"]
+    words = [*REDBROKER, "consume", "named"]
     assert subprocess.run([*words, "-k"], capture_output=True, check=True).stdout == b"k\x1b[8m\t" + value + b"\n"
     text = on_terminal([*words, "-f", "\x1b[1m%k\x1b[0m %h %s\\n"])
     assert text.startswith(b"\x1b[1mk\\x1b[8m\x1b[0m h\\x1bn=\\x1bv \\x1b]0;title\\x07 a\\x9bb\\x7f ")

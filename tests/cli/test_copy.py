@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import orjson
 import pytest
 
 from redbroker.cli.copy import BatchWriter
@@ -15,21 +16,13 @@ from redbroker.engine.log.log import Append
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.reader import Reader
 from redbroker.wire.records import Record, build_batch
-from tests.support.command import command
+from tests.support.command import as_json, command, failure
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
 
 
-@pytest.fixture
-def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
-    return valkey
-
-
 def records(topic: str, *words: str) -> list[dict[str, Any]]:
     """The records of a topic, sorted by partition and offset."""
-    import orjson
-
     found = [orjson.loads(line) for line in command("consume", topic, "--format", "json", *words).lines]
     return sorted(found, key=lambda each: (each["partition"], each["offset"]))
 
@@ -46,9 +39,7 @@ def test_records_and_configs_are_the_same_in_another_storage(storage: Server, re
     before, after = records("orders"), records("new", *there)
     assert len(after) == 20_000
     assert [each | {"topic": "new"} for each in before] == after
-    old, new = (
-        command("topic", "describe", *words, "--format", "json").json for words in (["orders"], ["new", *there])
-    )
+    old, new = (as_json("topic", "describe", *words) for words in (["orders"], ["new", *there]))
     assert old["configs"] == new["configs"]
     assert [each["bytes"] for each in old["partitions"]] == [each["bytes"] for each in new["partitions"]]
 
@@ -102,8 +93,7 @@ def test_only_committed_records_are_printed_and_copied(storage: Server) -> None:
 
 def test_copy_does_not_change_an_existing_topic(storage: Server) -> None:
     command("topic", "create", "orders")
-    result = command("topic", "copy", "orders", "orders")
-    assert (result.code, "TOPIC_ALREADY_EXISTS" in result.err) == (1, True)
+    assert "TOPIC_ALREADY_EXISTS" in failure(1, "topic", "copy", "orders", "orders")
     assert "did you mean orders?" in command("topic", "copy", "order", "new").err
 
 
@@ -119,7 +109,6 @@ def test_an_interrupted_copy_is_reported(storage: Server, tmp_path: Path, monkey
     assert (result.code, result.err) == (130, "new is incomplete; fix: delete it, then copy again.\n")
 
 
-@pytest.mark.anyio
 @pytest.mark.parametrize("stored", [True, False])
 async def test_a_batch_without_a_reply_is_stored_once_and_in_order(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, *, stored: bool

@@ -14,17 +14,17 @@ from redbroker import Connection, Context, Producer, RedBroker, Retry, Sent
 from redbroker.engine.log.log import Append, Read, ReadResult
 from redbroker.operations import dead_letters, resending
 from redbroker.wire.records import Record, build_batch, iter_records
-from tests.support.command import command
+from tests.support.command import as_json, command, failure
 from tests.support.log_transactions import LogWriter
 from tests.support.servers import Server
+from tests.support.waiting import until
 
 
 @pytest.fixture
-def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
+def storage(storage: Server) -> Server:
     command("topic", "create", "orders", "-p", "2")
     command("topic", "create", "dead", "-p", "2")
-    return valkey
+    return storage
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def test_an_app_handles_a_resent_dead_letter(storage: Server) -> None:
     handled: list[tuple[str, int, str]] = []
     broken = True
 
-    async def serve(until: Any) -> None:
+    async def serve(done: Any) -> None:
         app = RedBroker(storage.unix_url)
 
         @app.topic("visits", key=str, value=str).subscribe(
@@ -71,9 +71,7 @@ def test_an_app_handles_a_resent_dead_letter(storage: Server) -> None:
         async with app:
             if broken:
                 await app.send("visits", "home", key="ann", headers={"trace": "abc"})
-            async with asyncio.timeout(20):
-                while not await until(app):  # noqa: ASYNC110  another group member changes it
-                    await asyncio.sleep(0.05)
+            await until(lambda: done(app))
 
     async def is_dead(app: RedBroker) -> bool:
         topic = app.connection.engine.topics.get("visits.dlq")
@@ -84,7 +82,7 @@ def test_an_app_handles_a_resent_dead_letter(storage: Server) -> None:
         return bool(handled)
 
     asyncio.run(serve(is_dead))
-    assert command("dlq", "list", "--format", "json").json == [{"topic": "visits.dlq", "waiting": 1, "resent": 0}]
+    assert as_json("dlq", "list") == [{"topic": "visits.dlq", "waiting": 1, "resent": 0}]
     shown = command("dlq", "show", "visits.dlq").out
     assert "cause      ValueError: not counted" in shown
     assert "attempt 2 of group count" in shown
@@ -95,17 +93,17 @@ def test_an_app_handles_a_resent_dead_letter(storage: Server) -> None:
     broken = False
     asyncio.run(serve(is_handled))
     assert handled == [("home", 1, "ann")]
-    assert command("dlq", "list", "--format", "json").json == [{"topic": "visits.dlq", "waiting": 0, "resent": 1}]
+    assert as_json("dlq", "list") == [{"topic": "visits.dlq", "waiting": 0, "resent": 1}]
 
 
 def test_the_newest_letters_are_listed(bury: Any) -> None:
     bury(30)
-    rows = command("dlq", "list", "dead", "-n", "3", "--format", "json").json
+    rows = as_json("dlq", "list", "dead", "-n", "3")
     assert [row["offset"] for row in rows] == [27, 28, 29]
     assert (rows[0]["topic"], rows[0]["group"], rows[0]["attempts"]) == ("orders", "bill[eu]", 3)
     assert "bill[eu]" in command("dlq", "list", "dead").out
     assert command("dlq", "list", "orders").out == "orders has no dead letters\n"
-    shown = command("dlq", "show", "dead", "0:7", "--format", "json").json
+    shown = as_json("dlq", "show", "dead", "0:7")
     assert (shown["key"], shown["value"], shown["headers"]) == ("7", "v7", [["trace", "abc"]])
 
 
@@ -119,7 +117,7 @@ def test_letters_are_resent_once_with_their_key_and_headers(bury: Any) -> None:
     command("dlq", "resend", "dead", "0:9", "--yes")
     assert values("orders") == ["v9"]
     assert command("dlq", "resend", "dead", "--all", "--dry-run").out == "dry run: resend 249 records of dead\n"
-    assert command("dlq", "resend", "dead", "--all", "--yes", "--format", "json").json["sent"] == {"orders": 249}
+    assert as_json("dlq", "resend", "dead", "--all", "--yes")["sent"] == {"orders": 249}
     assert values("orders") == [f"v{number}" for number in range(250)]
     records = [orjson.loads(line) for line in command("consume", "orders", "--format", "json").lines]
     assert all(
@@ -156,19 +154,17 @@ def test_a_letter_is_resent_with_a_corrected_value(bury: Any, tmp_path: Path) ->
     assert command("dlq", "resend", "dead", "0:1", "--value", str(file), "--yes").code == 0
     [record] = [orjson.loads(line) for line in command("consume", "orders", "--format", "json").lines]
     assert (record["key"], record["value"], record["headers"]) == ("1", "corrected", [["trace", "abc"]])
-    assert command("dlq", "list", "--format", "json").json == [{"topic": "dead", "waiting": 1, "resent": 1}]
-    result = command("dlq", "resend", "dead", "--all", "--value", str(file), "--yes")
-    assert (result.code, "--value corrects one letter" in result.err) == (2, True)
+    assert as_json("dlq", "list") == [{"topic": "dead", "waiting": 1, "resent": 1}]
+    assert "--value corrects one letter" in failure(2, "dlq", "resend", "dead", "--all", "--value", str(file), "--yes")
     assert "/dev/null is empty" in command("dlq", "resend", "dead", "0:0", "--value", "/dev/null", "--dry-run").err
-    result = command("dlq", "resend", "dead", "0:0", "--value", "/dev/zero", "--yes")
-    assert (result.code, "too much for a record" in result.err) == (2, True)
+    assert "too much for a record" in failure(2, "dlq", "resend", "dead", "0:0", "--value", "/dev/zero", "--yes")
 
 
 def test_a_letter_that_a_client_sent_to_its_topic_again_is_no_letter(bury: Any) -> None:
     headers = ("-H", "redbroker-attempt=3", "-H", "redbroker-origin=orders/1/99/1700000000000")
     bury(1)
     command("produce", "orders", *headers, "--file", __file__)
-    assert [row["topic"] for row in command("dlq", "list", "--format", "json").json] == ["dead"]
+    assert [row["topic"] for row in as_json("dlq", "list")] == ["dead"]
 
 
 def test_an_undecodable_batch_does_not_hide_other_letters(
@@ -187,7 +183,7 @@ def test_an_undecodable_batch_does_not_hide_other_letters(
 
     asyncio.run(fill())
     bury(1)
-    assert command("dlq", "list", "--format", "json").json[0]["topic"] == "dead"
+    assert as_json("dlq", "list")[0]["topic"] == "dead"
     result = command("dlq", "resend", "dead", "--all", "--yes")
     assert (result.code, result.out) == (0, "resent 1 record: 1 to orders\n")
     assert "skipped dead:0, offsets 0 to 0: CORRUPT_MESSAGE" in caplog.text
@@ -212,8 +208,8 @@ def test_letters_in_a_transaction_are_found(bury: Any, storage: Server) -> None:
 
     bury(1)
     asyncio.run(fill())
-    assert [row["topic"] for row in command("dlq", "list", "--format", "json").json] == ["dead"]
-    assert len(command("dlq", "list", "dead", "--format", "json").json) == 1
+    assert [row["topic"] for row in as_json("dlq", "list")] == ["dead"]
+    assert len(as_json("dlq", "list", "dead")) == 1
 
 
 def test_a_killed_process_repeats_at_most_one_portion(bury: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -274,5 +270,4 @@ def test_ctrl_c_repeats_nothing(bury: Any, storage: Server, monkeypatch: pytest.
     ],
 )
 def test_resend_rejects_a_wrong_command_line(storage: Server, words: tuple[str, ...], sentence: str) -> None:
-    result = command("dlq", *words)
-    assert (result.code, sentence in result.err) == (2, True), result.err
+    assert sentence in failure(2, "dlq", *words)

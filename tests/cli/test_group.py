@@ -6,7 +6,6 @@ import asyncio
 import signal
 import struct
 import subprocess
-import sys
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -22,7 +21,7 @@ from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import Append
 from redbroker.machines.share_group import ShareHeartbeat
-from tests.support.command import command
+from tests.support.command import REDBROKER, as_json, command
 from tests.support.memberships import joined
 from tests.support.servers import Server
 from tests.support.worker import DirectWorker, a_batch
@@ -32,9 +31,8 @@ HOUR_AGO_MS = int(time.time() * 1_000) - 3_600_000
 
 
 @pytest.fixture
-def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
+def storage(storage: Server) -> Server:
     """A topic `orders` of two partitions: ten records of an hour ago in partition 0, one second apart."""
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
 
     async def fill(worker: DirectWorker) -> None:
         topic = await worker.topic(partitions=2)
@@ -42,8 +40,8 @@ def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
         [appended] = await worker.engine.log.append([Append.of(topic, 0, memoryview(batch))], acks=1, timeout_ms=5_000)
         assert appended.base_offset == 0
 
-    at(valkey, fill)
-    return valkey
+    at(storage, fill)
+    return storage
 
 
 def at(storage: Server, work: Callable[[DirectWorker], Awaitable[Any]]) -> Any:
@@ -69,7 +67,7 @@ async def join_app(worker: DirectWorker) -> str:
 
 def test_lag_is_shown_in_records_and_in_seconds(storage: Server) -> None:
     at(storage, commit_four)
-    seen = command("group", "describe", "app", "--format", "json").json
+    seen = as_json("group", "describe", "app")
     assert (seen["state"], seen["lag"], seen["members"]) == ("Empty", 6, [])
     rows = [(row["topic"], row["partition"], row["committed"], row["end"], row["lag"]) for row in seen["partitions"]]
     assert rows == [("orders", 0, 4, 10, 6), ("orders", 1, None, 0, 0)]
@@ -79,7 +77,7 @@ def test_lag_is_shown_in_records_and_in_seconds(storage: Server) -> None:
 
 def test_members_their_partitions_and_hosts_are_shown(storage: Server) -> None:
     member = at(storage, join_app)
-    seen = command("group", "describe", "app", "--format", "json").json
+    seen = as_json("group", "describe", "app")
     assert (seen["state"], seen["type"], seen["protocol"]) == ("Stable", "classic", "range")
     assert [(each["member"], each["client"], each["host"], each["partitions"]) for each in seen["members"]] == [
         (member, "test", "127.0.0.1", 2)
@@ -105,9 +103,9 @@ async def leave_jobs(worker: DirectWorker) -> None:
 
 def test_a_share_group_is_shown_and_deleted(storage: Server) -> None:
     at(storage, join_jobs)
-    [listed] = command("group", "list", "--format", "json").json
+    [listed] = as_json("group", "list")
     assert listed == {"group": "jobs", "type": "share", "protocol": "share", "state": "Stable"}
-    seen = command("group", "describe", "jobs", "--format", "json").json
+    seen = as_json("group", "describe", "jobs")
     assert (seen["type"], seen["protocol"], seen["epoch"]) == ("share", "simple", 2)
     assert [each["assigned"] for each in seen["members"]] == [{"orders": [0]}, {"orders": [1]}]
     lines = command("group", "describe", "jobs").lines
@@ -117,13 +115,13 @@ def test_a_share_group_is_shown_and_deleted(storage: Server) -> None:
     at(storage, leave_jobs)
     assert command("group", "seek", "jobs", "--to", "7", "--topic", "orders:0", "--yes").code == 0
     assert command("group", "seek", "jobs", "--by", "-1", "--yes").code == 0
-    seen = command("group", "describe", "jobs", "--format", "json").json
+    seen = as_json("group", "describe", "jobs")
     rows = [(row["partition"], row["committed"], row["end"], row["lag"], row["running"]) for row in seen["partitions"]]
     assert rows == [(0, 6, 10, 4, 0), (1, None, 0, 0, 0)]
-    [lag] = command("lag", "jobs", "--format", "json").json
+    [lag] = as_json("lag", "jobs")
     assert (lag["lag"], lag["lag_s"] > 3_000) == (4, True)
     assert command("group", "delete", "jobs", "--yes").out == "deleted jobs\n"
-    assert command("group", "list", "--format", "json").json == []
+    assert as_json("group", "list") == []
 
 
 def test_groups_are_listed_and_filtered_by_state(storage: Server) -> None:
@@ -132,11 +130,9 @@ def test_groups_are_listed_and_filtered_by_state(storage: Server) -> None:
     )
     at(storage, join_app)
     at(storage, lambda worker: worker.engine.offsets.commit("batch job", [Commit("orders", 0, 1)]))
-    listed = command("group", "list", "--format", "json").json
+    listed = as_json("group", "list")
     assert [(each["group"], each["state"]) for each in listed] == [("app", "Stable"), ("batch job", "Empty")]
-    assert [each["group"] for each in command("group", "list", "--state", "stable,dead", "--format", "json").json] == [
-        "app"
-    ]
+    assert [each["group"] for each in as_json("group", "list", "--state", "stable,dead")] == ["app"]
 
 
 @pytest.mark.parametrize("name", ["reports[/eu]", "[bold]loud", "a\x1b[2Jb"])
@@ -155,10 +151,10 @@ def test_a_group_is_moved_to_a_position(storage: Server, to: str, offset: int) -
     at(storage, commit_four)
     dry = command("group", "seek", "app", "--to", to, "--dry-run")
     assert (dry.code, "dry run" in dry.out) == (0, True)
-    assert command("group", "describe", "app", "--format", "json").json["partitions"][0]["committed"] == 4
+    assert as_json("group", "describe", "app")["partitions"][0]["committed"] == 4
     moved = command("group", "seek", "app", "--to", to, "--yes", "--format", "json")
     assert moved.json == [{"topic": "orders", "partition": 0, "from": 4, "to": offset, "change": offset - 4}]
-    assert command("group", "describe", "app", "--format", "json").json["partitions"][0]["committed"] == offset
+    assert as_json("group", "describe", "app")["partitions"][0]["committed"] == offset
 
 
 @pytest.mark.parametrize(("by", "offset"), [("3", 7), ("-3", 1), ("-9", 0), ("99", 10)])
@@ -216,7 +212,7 @@ def test_a_group_is_deleted_with_its_offsets(storage: Server) -> None:
     at(storage, commit_four)
     assert "dry run: delete app with 1 committed offset" in command("group", "delete", "app", "--dry-run").out
     assert command("group", "delete", "app", "--yes").out == "deleted app\n"
-    assert command("group", "list", "--format", "json").json == []
+    assert as_json("group", "list") == []
 
 
 @pytest.mark.parametrize(
@@ -244,9 +240,7 @@ def test_failures_are_one_sentence(storage: Server, words: tuple[str, ...], code
 def test_watch_refreshes_until_ctrl_c(storage: Server) -> None:
     at(storage, commit_four)
     words = ("group", "describe", "app", "--watch", "--every", "0.1", "--format", "json")
-    watching = subprocess.Popen(
-        [sys.executable, "-m", "redbroker", *words], stdout=subprocess.PIPE, stderr=subprocess.PIPE
-    )
+    watching = subprocess.Popen([*REDBROKER, *words], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert watching.stdout
     try:
         first = watching.stdout.readline()

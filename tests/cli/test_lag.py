@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import signal
 import subprocess
-import sys
 import time
 
 import orjson
@@ -20,17 +19,16 @@ from redbroker.engine.log.log import Append
 from redbroker.errors import ErrorCode, KafkaError, UsageError
 from redbroker.operations.lag import lag_rows
 from redbroker.wire.records import Record, build_batch
-from tests.support.command import command
+from tests.support.command import REDBROKER, as_json, command, failure
 from tests.support.servers import Server
 
 
 @pytest.fixture
-def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
+def storage(storage: Server) -> Server:
     """Topics `orders` and `visits` of two partitions, ten records of an hour ago in each; two groups read them."""
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
 
     async def fill() -> None:
-        async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+        async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
             hour_ago_ms = int(time.time() * 1_000) - 3_600_000
             batch = build_batch([Record(place, hour_ago_ms, None, b"x") for place in range(10)])
             for name in ("orders", "visits"):
@@ -41,11 +39,11 @@ def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
             await engine.offsets.commit("stats", [Commit("orders", 0, 7), Commit("visits", 1, 9)])
 
     asyncio.run(fill())
-    return valkey
+    return storage
 
 
 def test_every_group_and_topic_has_a_row(storage: Server) -> None:
-    rows = command("lag", "--format", "json").json
+    rows = as_json("lag")
     assert [(row["group"], row["topic"], row["lag"]) for row in rows] == [
         ("stats", "orders", 13), ("stats", "visits", 11), ("billing[eu]", "orders", 0),
     ]  # fmt: skip
@@ -59,9 +57,8 @@ def test_every_group_and_topic_has_a_row(storage: Server) -> None:
         "error": None,
     }
     assert command("lag").lines[2].split() == ["stats", "Empty", "orders", "13", "1", "h", "0", "m"]
-    assert [row["group"] for row in command("lag", "billing[eu]", "--format", "json").json] == ["billing[eu]"]
-    result = command("lag", "stat")
-    assert (result.code, "did you mean stats?" in result.err) == (1, True)
+    assert [row["group"] for row in as_json("lag", "billing[eu]")] == ["billing[eu]"]
+    assert "did you mean stats?" in failure(1, "lag", "stat")
 
 
 @pytest.mark.parametrize(("limit", "code"), [("12", 3), ("13", 0), ("30m", 3), ("2h", 0)])
@@ -76,7 +73,6 @@ def test_a_limit_is_a_number_of_records_or_a_time() -> None:
         parse_limit("5 moments")
 
 
-@pytest.mark.anyio
 async def test_a_topic_with_an_unreadable_partition_has_no_lag_but_an_error(
     storage: Server, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -96,7 +92,7 @@ async def test_a_topic_with_an_unreadable_partition_has_no_lag_but_an_error(
 
 
 def test_watch_refreshes_until_ctrl_c(storage: Server) -> None:
-    words = [sys.executable, "-m", "redbroker", "lag", "--watch", "--every", "0.1", "--format", "json"]
+    words = [*REDBROKER, "lag", "--watch", "--every", "0.1", "--format", "json"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as watching:
         assert watching.stdout
         assert watching.stderr
@@ -107,7 +103,7 @@ def test_watch_refreshes_until_ctrl_c(storage: Server) -> None:
 
 
 def test_a_closed_pipe_ends_watch(storage: Server) -> None:
-    words = [sys.executable, "-m", "redbroker", "lag", "--watch", "--every", "0.1"]
+    words = [*REDBROKER, "lag", "--watch", "--every", "0.1"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as watching:
         assert watching.stdout
         assert watching.stderr

@@ -40,7 +40,6 @@ async def read(content: bytes, *, step: int = 1 << 16, line_bytes_max: int = 100
         writing.join()
 
 
-@pytest.mark.anyio
 @pytest.mark.parametrize("step", [1, 1 << 16])
 @pytest.mark.parametrize(
     ("mark", "encoding"),
@@ -56,14 +55,12 @@ async def test_all_encodings_give_the_same_lines(mark: bytes, encoding: str, ste
         assert await read(mark + text.encode(encoding), step=step) == TEXT.encode().splitlines()
 
 
-@pytest.mark.anyio
 async def test_binary_lines_stay_as_they_are() -> None:
     assert await read(b"\xef\xbb\n\xfe\x00\n") == [b"\xef\xbb", b"\xfe\x00"]
     assert await read(b"\xff") == [b"\xff"]
     assert await read(b"") == []
 
 
-@pytest.mark.anyio
 async def test_wrong_text_is_rejected_with_the_reason() -> None:
     with pytest.raises(UsageError, match=r"line 3 has more than 100 bytes.*fix: write one record per line"):
         await read(b"a\nb\n" + b"x" * 300, step=50)
@@ -71,7 +68,6 @@ async def test_wrong_text_is_rejected_with_the_reason() -> None:
         await read(codecs.BOM_UTF16_LE + b"abc")
 
 
-@pytest.mark.anyio
 @pytest.mark.parametrize("step", [1, 1 << 16])
 @pytest.mark.parametrize(("module", "fix"), [(gzip, "gunzip"), (bz2, "bunzip2"), (lzma, "xz")])
 async def test_a_compressed_file_is_rejected_with_the_fix(module: Any, fix: str, step: int) -> None:

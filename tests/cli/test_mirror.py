@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support.command import command
+from tests.support.command import REDBROKER, command, failure
 from tests.support.notes import noted
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
@@ -27,9 +26,7 @@ def test_it_follows_until_ctrl_c_and_finishes_later(valkey: Server, redis7: Serv
     try:
         address = f"127.0.0.1:{worker.wait_ready()}"
         words = (address, "--config", str(options), *here)
-        with subprocess.Popen(
-            [sys.executable, "-m", "redbroker", "mirror", "run", *words], stderr=subprocess.PIPE, text=True
-        ) as process:
+        with subprocess.Popen([*REDBROKER, "mirror", "run", *words], stderr=subprocess.PIPE, text=True) as process:
             assert process.stderr
             logged = ""
             while "offsets of 1 topic are copied." not in logged:
@@ -61,9 +58,8 @@ def test_wrong_input_is_explained_in_one_line(
     valkey: Server, words: tuple[str, ...], code: int, sentence: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("redbroker.operations.mirror.source.TIMEOUT_S", 1.0)
-    result = command("mirror", "finish", *words, "--storage", valkey.unix_url)
-    assert result.code == code
-    assert result.err.count("\n") == 1 and sentence in result.err
+    error = failure(code, "mirror", "finish", *words, "--storage", valkey.unix_url)
+    assert error.count("\n") == 1 and sentence in error
 
 
 def test_a_group_can_return_to_kafka(valkey: Server, redis7: Server, tmp_path: Path) -> None:
@@ -78,7 +74,7 @@ def test_a_group_can_return_to_kafka(valkey: Server, redis7: Server, tmp_path: P
     try:
         address = f"127.0.0.1:{worker.wait_ready()}"
         assert command("mirror", "finish", address, "other", *here).code == 0
-        run = [sys.executable, "-m", "redbroker", "mirror", "run", address, *here]
+        run = [*REDBROKER, "mirror", "run", address, *here]
         with subprocess.Popen(run, stderr=subprocess.PIPE, text=True) as process:
             assert process.stderr
             while "offsets of 1 topic are copied." not in process.stderr.readline():

@@ -6,29 +6,19 @@ import json
 import re
 import signal
 import subprocess
-import sys
-import time
 from pathlib import Path
 
 import orjson
 import pytest
 
 from redbroker.cli.produce import CODECS
-from tests.support.command import command
-from tests.support.servers import Server
+from tests.support.command import REDBROKER, as_json, command, failure
+from tests.support.servers import wait_until
+
+pytestmark = pytest.mark.usefixtures("storage")
 
 
-@pytest.fixture
-def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
-    return valkey
-
-
-@pytest.mark.usefixtures("storage")
-def test_lines_of_a_file_come_back_in_their_order(
-    valkey: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
+def test_lines_of_a_file_come_back_in_their_order(tmp_path: Path) -> None:
     file = tmp_path / "lines"
     file.write_text("".join(f"key{number % 7}:{number}\n" for number in range(12_000)) + "last:without a newline")
     for codec in CODECS:
@@ -42,20 +32,13 @@ def test_lines_of_a_file_come_back_in_their_order(
             assert of_key == sorted(of_key)
 
 
-@pytest.mark.usefixtures("storage")
-def test_a_wrong_partition_or_line_stores_nothing(
-    valkey: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
+def test_a_wrong_partition_or_line_stores_nothing(tmp_path: Path) -> None:
     file = tmp_path / "lines"
     file.write_text('{"value": 1}\n{"value": 2, "partition": 99}\n')
-    result = command("produce", "orders", "--json", "--file", str(file))
-    assert result.code == 2
-    assert "partitions 0 to 3, not 99" in result.err
+    assert "partitions 0 to 3, not 99" in failure(2, "produce", "orders", "--json", "--file", str(file))
     assert command("consume", "orders").out == ""
 
 
-@pytest.mark.usefixtures("storage")
 def test_an_error_says_how_to_continue(tmp_path: Path) -> None:
     command("topic", "create", "orders", "-p", "1", "-c", "max.message.bytes=2000")
     file = tmp_path / "lines"
@@ -73,7 +56,6 @@ def test_an_error_says_how_to_continue(tmp_path: Path) -> None:
         command("topic", "trim", "orders", "--before", "end", "--yes")
 
 
-@pytest.mark.usefixtures("storage")
 def test_a_pretty_printed_array_can_be_continued(tmp_path: Path) -> None:
     command("topic", "create", "orders", "-p", "1", "-c", "max.message.bytes=2000")
     objects = [{"value": "x" * size} for size in (1, 2, 3_000, 4)]
@@ -90,7 +72,6 @@ def test_a_pretty_printed_array_can_be_continued(tmp_path: Path) -> None:
     assert command("consume", "orders").lines == ["x", "xx", "xxx", "xxxx"]
 
 
-@pytest.mark.usefixtures("storage")
 def test_a_line_without_an_end_is_not_read_to_its_end(tmp_path: Path) -> None:
     with (file := tmp_path / "zeros").open("wb") as zeros:
         zeros.write(b"first\n")
@@ -100,19 +81,17 @@ def test_a_line_without_an_end_is_not_read_to_its_end(tmp_path: Path) -> None:
     assert "1 record stored. To continue with line 2" in result.err
 
 
-@pytest.mark.usefixtures("storage")
 def test_texts_are_utf_8_in_every_locale(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}.items():
         monkeypatch.setenv(name, value)
     for words in (("produce", "orders", "-k", "é"), ("consume", "orders", "--key", "Zoë", "-f", "%s ñ")):
         done = subprocess.run(
-            [sys.executable, "-m", "redbroker", *(word.encode() for word in words)], input="Zoëé1\n".encode(),
+            [*REDBROKER, *(word.encode() for word in words)], input="Zoëé1\n".encode(),
             capture_output=True, check=True, timeout=30,
         )  # fmt: skip
     assert done.stdout.decode() == "1 ñ"
 
 
-@pytest.mark.usefixtures("storage")
 def test_missing_keys_and_values_pass_through_a_pipe(tmp_path: Path) -> None:
     (file := tmp_path / "lines").write_text('{"key": "a", "value": null}\n{"value": "b"}\n')
     command("produce", "orders", "--json", "-p", "0", "--file", str(file))
@@ -126,7 +105,6 @@ def test_missing_keys_and_values_pass_through_a_pipe(tmp_path: Path) -> None:
     assert [(each["key"], each["value"]) for each in copied] == [("a", None), (None, "b")]
 
 
-@pytest.mark.usefixtures("storage")
 def test_headers_count_towards_the_batch_size(tmp_path: Path) -> None:
     command("topic", "create", "small", "-p", "1", "-c", "max.message.bytes=2000")
     file = tmp_path / "lines"
@@ -137,12 +115,11 @@ def test_headers_count_towards_the_batch_size(tmp_path: Path) -> None:
     assert command("consume", "small", "-n", "1", "-f", "%h").out.count("=") == 9
 
 
-@pytest.mark.usefixtures("storage")
 def test_a_record_above_max_message_bytes_is_rejected(tmp_path: Path) -> None:
     command("topic", "create", "small", "-p", "1", "-c", "max.message.bytes=2000")
     file = tmp_path / "lines"
     file.write_text("".join("x" * 900 + "\n" for _ in range(10)))
-    assert command("produce", "small", "--file", str(file), "--format", "json").json["records"] == 10
+    assert as_json("produce", "small", "--file", str(file))["records"] == 10
     file.write_text("x" * 2_000)
     result = command("produce", "small", "--file", str(file))
     assert result.code == 1
@@ -154,43 +131,37 @@ def test_a_record_above_max_message_bytes_is_rejected(tmp_path: Path) -> None:
     assert len(command("consume", "small").lines) == 11
 
 
-@pytest.mark.usefixtures("storage")
 def test_produce_applies_the_topic_configs(tmp_path: Path) -> None:
     command("topic", "create", "state", "-c", "cleanup.policy=compact", "-c", "message.timestamp.type=LogAppendTime")
     (file := tmp_path / "lines").write_text('{"value": 1, "key": "a", "timestamp": 5}')
     assert command("produce", "state", "--json", "--file", str(file)).code == 0
-    assert command("consume", "state", "--format", "json").json["timestamp"] > 1_700_000_000_000
-    result = command("produce", "state", "--file", str(file))
-    assert (result.code, "so its records need a key" in result.err) == (1, True)
+    assert as_json("consume", "state")["timestamp"] > 1_700_000_000_000
+    assert "so its records need a key" in failure(1, "produce", "state", "--file", str(file))
 
 
 @pytest.mark.system
-@pytest.mark.usefixtures("storage")
 def test_ctrl_c_ends_the_wait_for_a_line() -> None:
     command("topic", "create", "typed")
-    words = [sys.executable, "-m", "redbroker", "produce", "typed"]
+    words = [*REDBROKER, "produce", "typed"]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as running:
         assert running.stdin
         assert running.stderr
         running.stdin.write("one\n")
         running.stdin.flush()
-        deadline = time.monotonic() + 30
-        while command("consume", "typed").out != "one\n":  # after that it waits for the second line
-            assert time.monotonic() < deadline
+        wait_until(lambda: command("consume", "typed").out == "one\n")  # after that it waits for the second line
         running.send_signal(signal.SIGINT)
         assert running.wait(10) == 130
         assert running.stderr.read() == ""
 
 
-def test_a_new_topic_is_reported_once(valkey: Server, tmp_path: Path) -> None:
+def test_a_new_topic_is_reported_once(tmp_path: Path) -> None:
     (file := tmp_path / "lines").write_bytes(b"a\n")
-    words = ("produce", "misspelt", "--file", str(file), "--storage", valkey.unix_url)
+    words = ("produce", "misspelt", "--file", str(file))
     results = [command(*words) for _ in range(2)]
     assert [each.code for each in results] == [0, 0]
     assert [each.err for each in results] == ["created misspelt with 4 partitions\n", ""]
 
 
-@pytest.mark.usefixtures("storage")
 def test_records_that_retention_deletes_soon_cause_one_warning(tmp_path: Path) -> None:
     old, new = '{"value": "a", "timestamp": "2013-01-01T10:00:00Z"}\n', '{"value": "b"}\n'
     (file := tmp_path / "lines").write_text(old + new + old)
@@ -201,7 +172,6 @@ def test_records_that_retention_deletes_soon_cause_one_warning(tmp_path: Path) -
     assert command("produce", "flights", "--json", "--file", str(file)).err == ""
 
 
-@pytest.mark.usefixtures("storage")
 def test_a_wrong_file_creates_no_topic() -> None:
     assert command("produce", "typo", "--json", "--file", __file__).code == 2
     assert "typo" not in command("topic", "list").out

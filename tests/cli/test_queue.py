@@ -9,20 +9,12 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-import pytest
-
 from redbroker import RedBroker, Retry
-from tests.support.command import command
+from tests.support.command import as_json, command
 from tests.support.notes import noted
 from tests.support.servers import Server, wait_until
 
 WAIT_S = 20
-
-
-@pytest.fixture
-def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
-    return valkey
 
 
 @contextlib.contextmanager
@@ -69,7 +61,7 @@ def mailer(storage: Server, *, works: bool = True, retry: Retry = Retry(attempts
 
 def row() -> dict[str, Any]:
     """The only queue."""
-    [found] = command("queue", "list", "--format", "json").json
+    [found] = as_json("queue", "list")
     return dict(found)
 
 
@@ -87,7 +79,7 @@ def test_a_queue_is_shown_with_its_jobs(storage: Server) -> None:
         assert found["waiting"] + found["running"] == 5
         assert found["running"] >= 3  # a process can lock jobs before it starts them
         assert found["workers"] == 1
-        seen = command("queue", "describe", "mails", "--format", "json").json
+        seen = as_json("queue", "describe", "mails")
         assert [(each["client"], each["running"] >= 3) for each in seen["members"]] == [("mailer", True)]
         [schedule] = seen["schedules"]
         assert schedule.pop("next_ms") > time.time() * 1000
@@ -131,7 +123,7 @@ def test_a_unique_job_is_not_sent_again_beside_another_one(storage: Server) -> N
 
 def test_what_waits_for_its_time_is_shown_and_cancelled(storage: Server) -> None:
     with running(mailer(storage), delay="1h", unique="reminder-5"):
-        [job] = command("queue", "describe", "mails", "--format", "json").json["next_delayed"]
+        [job] = as_json("queue", "describe", "mails")["next_delayed"]
         assert 3500 < job.pop("due_ms") / 1000 - time.time() <= 3600
         assert len(job.pop("id")) == 16
         assert job == {"unique": "reminder-5", "key": None, "value": "later"}
@@ -141,7 +133,7 @@ def test_what_waits_for_its_time_is_shown_and_cancelled(storage: Server) -> None
             assert command("queue", "cancel", "mails", name, "--yes").out == f"cancelled {name}\n"
             assert noted(storage)[-1] == f"cancel job mails {name}"
             assert "has no schedule and no waiting job" in command("queue", "cancel", "mails", name, "--yes").err
-        seen = command("queue", "describe", "mails", "--format", "json").json
+        seen = as_json("queue", "describe", "mails")
         assert seen["next_delayed"] == seen["schedules"] == []
 
 

@@ -3,27 +3,22 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
 
 import pytest
 
-from tests.support.command import Result, command
+from tests.support.command import as_json, command
 from tests.support.servers import Server
 
-Quota = Callable[..., Result]
+pytestmark = pytest.mark.usefixtures("storage")
+
+quota = functools.partial(command, "quota")
 
 
-@pytest.fixture
-def quota(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Quota:
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
-    return functools.partial(command, "quota")
-
-
-def test_quotas_are_set_listed_and_removed(quota: Quota) -> None:
+def test_quotas_are_set_listed_and_removed() -> None:
     assert "10 MB/s" in quota("set", "--user", "alice", "--produce", "10MB/s", "--fetch", "1.5MiB").out
     quota("set", "--user", "*", "--client-id", "etl", "--request-time", "50%", "--topic-changes", "5")
     quota("set", "--ip", "*", "--connections", "20/s")
-    alice, address, each = sorted(quota("list", "--format", "json").json, key=lambda row: str(row["user"]))[::-1][:3]
+    alice, address, each = sorted(as_json("quota", "list"), key=lambda row: str(row["user"]))[::-1][:3]
     rows = {(row["user"], row["client_id"], row["ip"]): row for row in (alice, address, each)}
     assert rows["alice", None, None]["producer_byte_rate"] == 10_000_000
     assert rows["alice", None, None]["consumer_byte_rate"] == 1.5 * 2**20
@@ -33,10 +28,10 @@ def test_quotas_are_set_listed_and_removed(quota: Quota) -> None:
     assert "1536 KiB/s" in quota("list").out
     assert quota("remove", "--user", "alice").out == "removed\n"
     assert "there was no quota" in quota("remove", "--user", "alice").err
-    assert len(quota("list", "--format", "json").json) == 2
+    assert len(as_json("quota", "list")) == 2
 
 
-def test_all_quotas_of_an_entity_are_removed_also_unknown_ones(quota: Quota, valkey: Server) -> None:
+def test_all_quotas_of_an_entity_are_removed_also_unknown_ones(valkey: Server) -> None:
     quota("set", "--user", "alice", "--fetch", "1MB/s")
     fields = 'later:["alice",null,null]', 'later:["bob",null,null]'
     valkey.command("HSET", "rb-security:{meta}:quotas", fields[0], 5, fields[1], 5)
@@ -44,10 +39,10 @@ def test_all_quotas_of_an_entity_are_removed_also_unknown_ones(quota: Quota, val
     assert valkey.command("HKEYS", "rb-security:{meta}:quotas") == [fields[1].encode()]
 
 
-def test_a_principal_names_its_user(quota: Quota) -> None:
+def test_a_principal_names_its_user() -> None:
     """A quota of the user `User:alice` would limit no client."""
     quota("set", "--user", "User:alice", "--fetch", "1MB/s")
-    assert [row["user"] for row in quota("list", "--format", "json").json] == ["alice"]
+    assert [row["user"] for row in as_json("quota", "list")] == ["alice"]
     assert quota("remove", "--user", "User:alice").out == "removed\n"
 
 
@@ -69,7 +64,7 @@ def test_a_principal_names_its_user(quota: Quota) -> None:
         (["set", "--ip", "1.2.3.400", "--connections", "5"], 1),
     ],
 )
-def test_wrong_command_lines_change_nothing(quota: Quota, words: list[str], code: int) -> None:
+def test_wrong_command_lines_change_nothing(words: list[str], code: int) -> None:
     result = quota(*words)
     assert result.code == code and result.err
-    assert quota("list", "--format", "json").json == []
+    assert as_json("quota", "list") == []

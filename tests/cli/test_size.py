@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.command import command
+from tests.support.command import as_json, command, failure
 
 EXAMPLE = ("size", "--per-day", "50GB", "--keep", "7d", "--keep", "30d")
 
@@ -26,7 +26,7 @@ def test_without_local_only_memory_counts() -> None:
 
 
 def test_json_has_the_prices_and_exact_numbers() -> None:
-    found = command(*EXAMPLE, "--local", "4h", "--memory-price", "0", "--put-price", "0", "--format", "json").json
+    found = as_json(*EXAMPLE, "--local", "4h", "--memory-price", "0", "--put-price", "0")
     assert found["prices"] == {"memory": 0, "storage": 0.023, "puts": 0, "gets": 0.4}
     whole, tiered, *_ = found["needs"]
     assert (whole["keep_ms"], whole["local_ms"], whole["cost"]) == (604_800_000, None, 0)
@@ -44,5 +44,4 @@ def test_json_has_the_prices_and_exact_numbers() -> None:
     ],
 )
 def test_wrong_inputs_are_explained(words: tuple[str, ...], reason: str) -> None:
-    result = command("size", *words)
-    assert result.code == 2 and reason in result.err
+    assert reason in failure(2, "size", *words)

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import subprocess
-import sys
-
-import pytest
 
 from redbroker import RedBroker
-from tests.support.command import command
+from tests.support.command import REDBROKER, as_json, command, failure
 from tests.support.notes import noted
 from tests.support.servers import Server
+from tests.support.streams import until_settled
 
 
 def shop(storage: str) -> RedBroker:
@@ -28,10 +26,7 @@ async def run(storage: str, *, check: bool = False) -> int:
     async with shop(storage) as app:
         for number in range(10):
             await app.send("orders", {"user": f"u{number % 5}", "cents": 1}, key=str(number))
-        assert app.streams is not None
-        async with asyncio.timeout(20):
-            while not await app.streams.is_settled():  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await until_settled(app)
         if check:
             await asyncio.to_thread(check_running)
         total: int = await app.query("totals").get("u1")
@@ -40,24 +35,16 @@ async def run(storage: str, *, check: bool = False) -> int:
 
 def check_running() -> None:
     """In a process of its own, because the app runs in this one."""
-    words = [sys.executable, "-m", "redbroker", "streams", "reset", "shop", "--yes"]
+    words = [*REDBROKER, "streams", "reset", "shop", "--yes"]
     refused = subprocess.run(words, capture_output=True, text=True, timeout=30)
     assert refused.returncode == 1
     assert "Group shop has 1 member. Fix: stop its processes first." in refused.stderr
 
 
-@pytest.fixture
-def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> str:
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.url)
-    return valkey.url
-
-
-def test_an_application_is_shown_and_reset(storage: str, valkey: Server) -> None:
-    assert asyncio.run(run(storage, check=True)) == 2
-    assert command("streams", "list", "--format", "json").json == [
-        {"application": "shop", "members": 0, "tasks": 4, "lag": 0, "stores": 1}
-    ]
-    seen = command("streams", "describe", "shop", "--format", "json").json
+def test_an_application_is_shown_and_reset(storage: Server) -> None:
+    assert asyncio.run(run(storage.unix_url, check=True)) == 2
+    assert as_json("streams", "list") == [{"application": "shop", "members": 0, "tasks": 4, "lag": 0, "stores": 1}]
+    seen = as_json("streams", "describe", "shop")
     assert [(row["subtopology"], row["partition"], row["lag"]) for row in seen["tasks"]] == [
         ("orders", 0, 0), ("orders", 1, 0), ("shop-repartition-1", 0, 0), ("shop-repartition-1", 1, 0),
     ]  # fmt: skip
@@ -71,39 +58,38 @@ def test_an_application_is_shown_and_reset(storage: str, valkey: Server) -> None
     assert "  [shop-repartition-1] ─► totals (count) ─► to_stream-1 ─► [totals]\n" in text
     assert "t_orders --> n0_1\n" in command("streams", "describe", "shop", "--mermaid").out
 
-    grown = command("topic", "add-partitions", "shop-repartition-1", "--to", "4")
-    assert (grown.code, "fix: redbroker streams reset shop" in grown.err) == (2, True)
+    error = failure(2, "topic", "add-partitions", "shop-repartition-1", "--to", "4")
+    assert "fix: redbroker streams reset shop" in error
     assert "The stream application shop reads orders." in command("topic", "delete", "orders", "--dry-run").err
-    moved = command("group", "seek", "shop", "--to", "end", "--yes")
-    assert (moved.code, "fix: redbroker streams reset shop --to end" in moved.err) == (2, True)
+    assert "fix: redbroker streams reset shop --to end" in failure(2, "group", "seek", "shop", "--to", "end", "--yes")
 
-    sizes = valkey.command("DBSIZE")
+    sizes = storage.command("DBSIZE")
     assert "dry run: delete the state of shop" in command("streams", "reset", "shop", "--dry-run").out
-    assert valkey.command("DBSIZE") == sizes
-    noted(valkey)
+    assert storage.command("DBSIZE") == sizes
+    noted(storage)
     assert command("streams", "reset", "shop", "--yes").out == "deleted the state of shop\n"
-    assert noted(valkey) == ["delete topic shop-repartition-1", "reset stream application shop"]
-    assert not valkey.command("KEYS", "rb:{s:*")
-    assert not valkey.command("KEYS", "*repartition*:log")
+    assert noted(storage) == ["delete topic shop-repartition-1", "reset stream application shop"]
+    assert not storage.command("KEYS", "rb:{s:*")
+    assert not storage.command("KEYS", "*repartition*:log")
     assert "shop  not running  0 tasks" in command("streams", "describe", "shop").out
-    assert asyncio.run(run(storage)) == 4  # all orders are counted again
+    assert asyncio.run(run(storage.unix_url)) == 4  # all orders are counted again
 
     assert command("streams", "reset", "shop", "--yes", "--to", "end").code == 0
-    assert asyncio.run(run(storage)) == 2  # only new ones
+    assert asyncio.run(run(storage.unix_url)) == 2  # only new ones
 
     assert command("streams", "delete", "shop", "--yes").out == "deleted shop\n"
-    assert noted(valkey)[-1] == "delete stream application shop"
+    assert noted(storage)[-1] == "delete stream application shop"
     assert "no stream applications yet" in command("streams", "list").out
     assert "there is no stream application shop; `redbroker streams list`" in command("streams", "describe", "shop").err
 
 
-def test_an_application_of_a_later_version_hides_no_other(storage: str, valkey: Server) -> None:
-    asyncio.run(run(storage))
-    valkey.command("HSET", "rb:{meta}:streams", "odd", '{"id": "odd", "parts": {"by": "name"}, "reads": ["strange"]}')
+def test_an_application_of_a_later_version_hides_no_other(storage: Server) -> None:
+    asyncio.run(run(storage.unix_url))
+    storage.command("HSET", "rb:{meta}:streams", "odd", '{"id": "odd", "parts": {"by": "name"}, "reads": ["strange"]}')
     listed = command("streams", "list", "--format", "json")
     assert [(row["application"], row["stores"]) for row in listed.json] == [("odd", None), ("shop", 1)]
     assert "The description of the stream application odd has an unknown form (parts)" in listed.err
     assert command("topic", "delete", "totals", "--yes").code == 0
     command("topic", "create", "strange")
-    refused = command("topic", "add-partitions", "strange", "--to", "9")
-    assert (refused.code, "unknown form (parts), which only a later version" in refused.err) == (1, True)
+    error = failure(1, "topic", "add-partitions", "strange", "--to", "9")
+    assert "unknown form (parts), which only a later version" in error

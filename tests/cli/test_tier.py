@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-import anyio
 import pytest
 
 from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.tier.failures import read_tier
-from tests.support.command import command
+from tests.support.background import running
+from tests.support.command import as_json, command, failure
 from tests.support.notes import noted
 from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, copy, put, tiered_engine, write_snapshot
@@ -19,12 +19,11 @@ from tests.support.waiting import until
 
 
 @pytest.fixture
-def storage(valkey: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Server:
+def storage(storage: Server, tmp_path: Path) -> Server:
     """`orders` has 100 records in the bucket and 4 more in Redis; `visits` is not tiered."""
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
 
     async def fill() -> None:
-        async with tiered_engine(valkey.unix_url, tmp_path / "bucket") as engine:
+        async with tiered_engine(storage.unix_url, tmp_path / "bucket") as engine:
             await engine.topics.create("visits")
             topic = await engine.topics.create("orders", configs=LOCAL_NOTHING)
             await put(engine, topic, 50)
@@ -32,11 +31,11 @@ def storage(valkey: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
             await put(engine, topic, 2)
 
     asyncio.run(fill())
-    return valkey
+    return storage
 
 
 def test_the_status_shows_what_is_in_redis_and_in_the_bucket(storage: Server, tmp_path: Path) -> None:
-    found = command("tier", "status", "--format", "json").json
+    found = as_json("tier", "status")
     assert (found["url"], found["failures"]) == (f"file://{tmp_path}/bucket", [])
     [row] = found["topics"]
     assert (row["topic"], row["objects"]) == ("orders", 5)
@@ -49,7 +48,7 @@ def test_the_status_shows_what_is_in_redis_and_in_the_bucket(storage: Server, tm
 
 
 def test_topics_have_a_size_in_redis_and_one_in_the_bucket(storage: Server) -> None:
-    orders, visits = command("topic", "list", "--sizes", "--format", "json").json
+    orders, visits = as_json("topic", "list", "--sizes")
     assert (orders["records"], visits["bytes"], visits["bucket_bytes"]) == (104, 0, 0)
     assert orders["bytes"] < 5_000 < 100_000 < orders["bucket_bytes"]
     assert command("topic", "list", "--sizes").lines[0].split() == [
@@ -79,27 +78,25 @@ def test_the_status_shows_failures(valkey: Server, tmp_path: Path, monkeypatch: 
             bucket.rename(tmp_path / "away")
             bucket.write_text("no folder")
             await copy(engine, topic)
-            async with anyio.create_task_group() as tasks:
-                tasks.start_soon(engine.tier.run)
+            async with running(engine.tier.run):
                 await until(lambda: shared(engine))
-                tasks.cancel_scope.cancel()
 
     asyncio.run(fill())
-    [row] = command("tier", "status", "--format", "json").json["topics"]
+    [row] = as_json("tier", "status")["topics"]
     assert (row["objects"], row["bucket_bytes"], row["oldest_s"]) == (0, 0, None)
     assert row["waiting_bytes"] > 20_000
     assert command("tier", "status").lines[-2].endswith(" ago: records were not copied.")
 
 
 def test_the_check_reports_lost_records_loudly(storage: Server, tmp_path: Path) -> None:
-    checked = command("tier", "check", "--read", "--format", "json").json
+    checked = as_json("tier", "check", "--read")
     assert (checked["objects"], checked["problems"]) == (5, [])
     assert command("tier", "check", "orders").out.endswith("of 1 partition: 0 problems\n")
     sorted((tmp_path / "bucket").glob("*/log/*/0/*"))[1].unlink()
     found = command("tier", "check")
     assert found.code == 3
     assert "neither Redis nor the bucket has these records" in found.out
-    [problem] = command("tier", "check", "--format", "json").json["problems"]
+    [problem] = as_json("tier", "check")["problems"]
     assert (problem["kind"], problem["topic"], problem["partition"]) == ("lost", "orders", 0)
     folder = next((tmp_path / "bucket").glob("*/log/*/0"))
     for number in range(200):
@@ -118,9 +115,7 @@ def test_a_lost_redis_is_restored_after_a_question(storage: Server, tmp_path: Pa
 
     asyncio.run(prepare())
     storage.flush()
-    refused = command("tier", "recover", bucket)
-    assert refused.code == 2
-    assert "has written to the bucket in the last minutes" in refused.err
+    assert "has written to the bucket in the last minutes" in failure(2, "tier", "recover", bucket)
     assert "would restore cluster" in command("tier", "recover", bucket, "--before", "@0s", "--dry-run").out
     assert "is not a time" in command("tier", "recover", bucket, "--before", "noon").err
     assert storage.command("DBSIZE") == 0

@@ -8,16 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.command import Result, command
+from tests.support.command import Result, as_json, command, failure
 from tests.support.servers import Server, started, wait_until
 
-Topic = Callable[..., Result]
+pytestmark = pytest.mark.usefixtures("storage")
 
-
-@pytest.fixture
-def topic(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Topic:
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
-    return functools.partial(command, "topic")
+topic = functools.partial(command, "topic")
 
 
 @pytest.fixture
@@ -32,26 +28,26 @@ def lines(tmp_path: Path) -> Callable[[int], Result]:
     return append
 
 
-def test_a_topic_is_created_listed_described_and_deleted(topic: Topic) -> None:
+def test_a_topic_is_created_listed_described_and_deleted() -> None:
     assert topic("create", "orders", "-p", "3", "-c", "retention.ms=7d").code == 0
-    assert topic("list", "--format", "json").json == [{"topic": "orders", "partitions": 3}]
-    described = topic("describe", "orders", "--format", "json").json
+    assert as_json("topic", "list") == [{"topic": "orders", "partitions": 3}]
+    described = as_json("topic", "describe", "orders")
     assert described["configs"] == {"retention.ms": "604800000"}
     assert [row["partition"] for row in described["partitions"]] == [0, 1, 2]
     assert all(row["memory"] > 0 for row in described["partitions"])
     assert "3 partitions" in topic("describe", "orders").out
     assert topic("delete", "orders", "--yes").out == "deleted orders\n"
-    assert topic("list", "--format", "json").json == []
+    assert as_json("topic", "list") == []
 
 
-def test_describe_notes_that_a_compacted_topic_may_hold_fewer_records(topic: Topic) -> None:
+def test_describe_notes_that_a_compacted_topic_may_hold_fewer_records() -> None:
     topic("create", "latest", "-c", "cleanup.policy=compact")
     topic("create", "orders")
     assert "may hold fewer records" in topic("describe", "latest").out
     assert "at most" not in topic("describe", "orders").out
 
 
-def test_creating_a_topic_twice_fails_without_if_not_exists(topic: Topic) -> None:
+def test_creating_a_topic_twice_fails_without_if_not_exists() -> None:
     topic("create", "orders")
     again = topic("create", "orders")
     assert again.code == 1
@@ -59,26 +55,22 @@ def test_creating_a_topic_twice_fails_without_if_not_exists(topic: Topic) -> Non
     assert topic("create", "orders", "--if-not-exists").code == 0
 
 
-def test_the_error_for_an_unknown_topic_suggests_a_similar_name(topic: Topic) -> None:
+def test_the_error_for_an_unknown_topic_suggests_a_similar_name() -> None:
     topic("create", "orders")
-    result = topic("describe", "oders")
-    assert result.code == 1
-    assert "did you mean orders?" in result.err
+    assert "did you mean orders?" in failure(1, "topic", "describe", "oders")
 
 
-def test_without_a_terminal_nothing_is_deleted_without_yes(topic: Topic, lines: Callable[[int], Result]) -> None:
+def test_without_a_terminal_nothing_is_deleted_without_yes(lines: Callable[[int], Result]) -> None:
     topic("create", "orders", "-p", "1")
     lines(5)
-    result = topic("delete", "orders")
-    assert result.code == 2
-    assert "5 records" in result.err
+    assert "5 records" in failure(2, "topic", "delete", "orders")
     assert topic("delete", "orders", "--dry-run").out == "dry run: delete orders with 5 records\n"
-    assert topic("list", "--sizes", "--format", "json").json[0]["records"] == 5
+    assert as_json("topic", "list", "--sizes")[0]["records"] == 5
 
 
 @pytest.mark.parametrize("left", [(), ("SET", "rb:{orders:0}:state", "a group")])
 def test_a_topic_can_be_deleted_although_redis_has_lost_a_part(
-    topic: Topic, lines: Callable[[int], Result], valkey: Server, left: tuple[str, ...]
+    lines: Callable[[int], Result], valkey: Server, left: tuple[str, ...]
 ) -> None:
     topic("create", "orders", "-p", "2")
     lines(5)
@@ -88,40 +80,34 @@ def test_a_topic_can_be_deleted_although_redis_has_lost_a_part(
     assert topic("describe", "orders").code == 1
     assert topic("delete", "orders", "--yes").out == "deleted orders\n"
     assert topic("create", "orders", "-p", "1").code == lines(5).code == 0
-    assert topic("list", "--sizes", "--format", "json").json[0]["records"] == 5
+    assert as_json("topic", "list", "--sizes")[0]["records"] == 5
 
 
-def test_partitions_can_be_added_but_not_removed(topic: Topic) -> None:
+def test_partitions_can_be_added_but_not_removed() -> None:
     topic("create", "orders", "-p", "2")
     assert topic("add-partitions", "orders", "--to", "4", "--dry-run").code == 0
-    assert topic("list", "--format", "json").json[0]["partitions"] == 2
+    assert as_json("topic", "list")[0]["partitions"] == 2
     assert topic("add-partitions", "orders", "--to", "4").code == 0
-    assert topic("list", "--format", "json").json[0]["partitions"] == 4
-    fewer = topic("add-partitions", "orders", "--to", "3")
-    assert fewer.code == 1
-    assert "INVALID_PARTITIONS" in fewer.err
+    assert as_json("topic", "list")[0]["partitions"] == 4
+    assert "INVALID_PARTITIONS" in failure(1, "topic", "add-partitions", "orders", "--to", "3")
 
 
-def test_configs_are_set_shown_and_unset(topic: Topic) -> None:
+def test_configs_are_set_shown_and_unset() -> None:
     topic("create", "orders")
     dry = topic("config", "orders", "--set", "max.message.bytes=2000", "--dry-run")
     assert "2000" in dry.out
-    assert topic("describe", "orders", "--format", "json").json["configs"] == {}
+    assert as_json("topic", "describe", "orders")["configs"] == {}
     topic("config", "orders", "--set", "max.message.bytes=2000")
-    shown = topic("config", "orders", "--format", "json").json
+    shown = as_json("topic", "config", "orders")
     assert {"config": "max.message.bytes", "value": "2000", "source": "topic"} in shown
     topic("config", "orders", "--unset", "max.message.bytes")
-    assert topic("describe", "orders", "--format", "json").json["configs"] == {}
-    assert len(topic("config", "orders", "--all", "--format", "json").json) > 25
-    wrong = topic("config", "orders", "--set", "max.message.bytes=many")
-    assert wrong.code == 1
-    assert "INVALID_CONFIG" in wrong.err
-    misspelt = topic("config", "orders", "--unset", "max.mesage.bytes")
-    assert misspelt.code == 1
-    assert "did you mean max.message.bytes?" in misspelt.err
+    assert as_json("topic", "describe", "orders")["configs"] == {}
+    assert len(as_json("topic", "config", "orders", "--all")) > 25
+    assert "INVALID_CONFIG" in failure(1, "topic", "config", "orders", "--set", "max.message.bytes=many")
+    assert "did you mean max.message.bytes?" in failure(1, "topic", "config", "orders", "--unset", "max.mesage.bytes")
 
 
-def test_a_topic_without_a_bucket_cannot_become_tiered(topic: Topic) -> None:
+def test_a_topic_without_a_bucket_cannot_become_tiered() -> None:
     topic("create", "orders")
     refused = topic("config", "orders", "--set", "remote.storage.enable=true", "--dry-run")
     assert refused.code == 1
@@ -131,15 +117,15 @@ def test_a_topic_without_a_bucket_cannot_become_tiered(topic: Topic) -> None:
     )
 
 
-def test_offsets_and_epochs_have_no_thousands_separators(topic: Topic, lines: Callable[[int], Result]) -> None:
+def test_offsets_and_epochs_have_no_thousands_separators(lines: Callable[[int], Result]) -> None:
     topic("create", "orders", "-p", "1")
     lines(1_234)
-    [described] = topic("describe", "orders", "--format", "json").json["partitions"]
+    [described] = as_json("topic", "describe", "orders")["partitions"]
     row = topic("describe", "orders").lines[-1].split()
     assert row[2:6] == [str(described["epoch"]), "0", "1234", "1,234"]
 
 
-def test_a_log_is_trimmed_up_to_an_offset_or_completely(topic: Topic, lines: Callable[[int], Result]) -> None:
+def test_a_log_is_trimmed_up_to_an_offset_or_completely(lines: Callable[[int], Result]) -> None:
     topic("create", "orders", "-p", "2")
     lines(10)
     assert "delete 4 records" in topic("trim", "orders", "--before", "4", "-p", "0", "--dry-run").out
@@ -147,9 +133,8 @@ def test_a_log_is_trimmed_up_to_an_offset_or_completely(topic: Topic, lines: Cal
     assert trimmed.json == [{"partition": 0, "start": 4}]
     assert topic("trim", "orders", "--before", "@1h", "--dry-run").out == "dry run: delete 0 records of orders\n"
     for wrong in ("@2611-09-19", "@20991231", "@9999999999", "1767225600", "20991231", "20251231120000"):
-        refused = topic("trim", "orders", "--before", wrong, "--yes")
-        assert refused.code == 2
-        assert "is in the future" in refused.err or f"use @{wrong}" in refused.err
+        error = failure(2, "topic", "trim", "orders", "--before", wrong, "--yes")
+        assert "is in the future" in error or f"use @{wrong}" in error
     assert topic("trim", "orders", "--before", "@20251231120000", "--dry-run").out.startswith("dry run: delete 0 ")
     whole = topic("trim", "orders", "--before", "end", "--yes", "--format", "json")
     assert whole.json == [{"partition": 0, "start": 10}, {"partition": 1, "start": 0}]
@@ -173,7 +158,7 @@ def test_without_a_replica_changes_succeed_with_a_warning(monkeypatch: pytest.Mo
             result = command(*words)
             assert (result.code, out in result.out) == (0, True), result
             assert "warning: The change is stored, but only 0 of 1 replicas confirmed it in time." in result.err
-        assert command("topic", "list", "--format", "json").json == []
+        assert as_json("topic", "list") == []
 
 
 def test_unreplicated_records_are_counted_and_never_missing_in_a_copy(
@@ -189,7 +174,7 @@ def test_unreplicated_records_are_counted_and_never_missing_in_a_copy(
             assert command("topic", "create", "orders", "-p", "1").code == 0
         assert command("produce", "orders", "--acks", "1", "--file", __file__).code == 0  # the replica is away
         count = len(Path(__file__).read_text().splitlines())
-        described = command("topic", "describe", "orders", "--format", "json").json["partitions"]
+        described = as_json("topic", "describe", "orders")["partitions"]
         assert [(each["end"], each["log_end"], each["records"]) for each in described] == [(0, count, 0)]
         assert f"{count} records from end to log end cannot be read" in command("topic", "describe", "orders").out
         assert f"delete orders with {count} records" in command("topic", "delete", "orders", "--dry-run").out
@@ -198,9 +183,7 @@ def test_unreplicated_records_are_counted_and_never_missing_in_a_copy(
             "",
             f"{count} records after these cannot be read until the replicas have stored them.\n",
         )
-        rejected = command("topic", "copy", "orders", "new")
-        assert rejected.code == 1
-        assert f"the newest {count} records of orders cannot be read" in rejected.err
+        assert f"the newest {count} records of orders cannot be read" in failure(1, "topic", "copy", "orders", "new")
         monkeypatch.setenv("REDBROKER_REPLICAS", "0")  # the replica is removed
         assert f"copied {count} records" in command("topic", "copy", "orders", "new").out
         assert "log end" not in command("topic", "describe", "orders").out

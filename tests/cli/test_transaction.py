@@ -9,19 +9,19 @@ import pytest
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
-from redbroker.errors import ErrorCode, KafkaError
-from tests.support.command import command
+from redbroker.errors import ErrorCode
+from tests.support.command import as_json, command, failure
+from tests.support.errors import raises_code
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
 
 
 @pytest.fixture
-def producer(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> TransactionalProducer:
+def producer(storage: Server) -> TransactionalProducer:
     """`shop` has an open transaction in `orders`, and `idle` has ended its own."""
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
 
     async def prepare() -> TransactionalProducer:
-        async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+        async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
             topic = await engine.topics.create("orders", 2)
             idle, producer = TransactionalProducer(engine, "idle"), TransactionalProducer(engine, "shop")
             await idle.begin()
@@ -36,18 +36,18 @@ def producer(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> TransactionalPr
 
 
 def test_open_transactions_are_listed_first(producer: TransactionalProducer) -> None:
-    first, second = command("transaction", "list", "--format", "json").json
+    first, second = as_json("transaction", "list")
     assert (first["transactional_id"], first["state"], first["topics"], first["groups"]) == (
         "shop", "Ongoing", ["orders"], ["billing"],
     )  # fmt: skip
     assert 0 <= first["open_s"] < 60 == first["timeout_s"]
     assert (second["transactional_id"], second["state"], second["open_s"]) == ("idle", "CompleteCommit", None)
-    assert len(command("transaction", "list", "--state", "ongoing", "--format", "json").json) == 1
+    assert len(as_json("transaction", "list", "--state", "ongoing")) == 1
     assert "orders" in command("transaction", "list").out
 
 
 def test_a_transaction_is_described_with_its_partitions(producer: TransactionalProducer) -> None:
-    seen = command("transaction", "describe", "shop", "--format", "json").json
+    seen = as_json("transaction", "describe", "shop")
     assert seen["producer_id"] == producer.producer.id
     assert seen["partitions"] == [{"topic": "orders", "partition": 1, "first_offset": 2, "withheld": 2}]
     text = command("transaction", "describe", "shop").out
@@ -65,13 +65,11 @@ def test_an_aborted_transaction_holds_up_no_consumer(producer: TransactionalProd
             [bounds] = await engine.log.bounds([(topic, 1)])
             assert bounds.last_stable_offset == bounds.high_watermark == 5
             producer.engine = engine
-            with pytest.raises(KafkaError) as caught:
+            with raises_code(ErrorCode.PRODUCER_FENCED):
                 await producer.end()
-            assert caught.value.code is ErrorCode.PRODUCER_FENCED
 
     asyncio.run(look())
-    again = command("transaction", "abort", "shop", "--yes")
-    assert (again.code, "has no open transaction" in again.err) == (1, True)
+    assert "has no open transaction" in failure(1, "transaction", "abort", "shop", "--yes")
 
 
 def test_an_unknown_id_is_reported_with_a_similar_one(producer: TransactionalProducer) -> None:
@@ -83,6 +81,6 @@ def test_a_transaction_that_only_a_later_version_can_read_is_not_aborted(
     producer: TransactionalProducer, valkey: Server
 ) -> None:
     valkey.command("HSET", "rb:{x:shop}:transaction", "value", b"later", "version", 10**17)
-    other, listed = command("transaction", "list", "--format", "json").json
+    other, listed = as_json("transaction", "list")
     assert (listed["state"], listed["open_s"], other["transactional_id"]) == ("Unknown", 0, "idle")
     assert "only a later version of RedBroker knows" in command("transaction", "abort", "shop", "--yes").err

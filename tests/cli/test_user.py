@@ -16,17 +16,12 @@ from pathlib import Path
 import pytest
 
 from redbroker.security.scram import Mechanism, ScramCredential, matches
-from tests.support.command import Result, command
+from tests.support.command import REDBROKER, Result, as_json, command, failure
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.usefixtures("storage")
+
 PASSWORD = "canary-3f2a"
-
-
-@pytest.fixture(autouse=True)
-def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
-    """An empty storage."""
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
-    return valkey
 
 
 @pytest.fixture
@@ -55,15 +50,12 @@ def test_a_user_from_its_creation_to_its_deletion(storage: Server, password_file
         credential = ScramCredential.unpack(users[b"%d:alice" % mechanism])
         assert matches(mechanism, credential, PASSWORD)
         assert credential.iterations == 16_384, "the most that Apache Kafka allows"
-    assert command("user", "list", "--format", "json").json == [
-        {"user": "alice", "mechanisms": ["SCRAM-SHA-256", "SCRAM-SHA-512"]}
-    ]
+    assert as_json("user", "list") == [{"user": "alice", "mechanisms": ["SCRAM-SHA-256", "SCRAM-SHA-512"]}]
     assert command("user", "delete", "alice", "--dry-run").out == "dry run: delete alice\n"
     assert "alice" in command("user", "list").out
     assert command("user", "delete", "alice", "--yes").out == "deleted alice\n"
     assert "no users yet" in command("user", "list").out
-    missing = command("user", "delete", "alice", "--yes")
-    assert (missing.code, "there is no user alice" in missing.err) == (2, True)
+    assert "there is no user alice" in failure(2, "user", "delete", "alice", "--yes")
 
 
 def test_an_existing_user_keeps_its_password_without_replace(storage: Server, password_file: str) -> None:
@@ -122,7 +114,7 @@ def typed(password: str) -> tuple[bytes, int]:
     """Create the user alice with a password from a terminal. Returns what the terminal shows, and the exit code."""
     terminal, its_end = pty.openpty()
     process = subprocess.Popen(
-        [sys.executable, "-m", "redbroker", "user", "create", "alice"], stdin=its_end, stdout=its_end, stderr=its_end,
+        [*REDBROKER, "user", "create", "alice"], stdin=its_end, stdout=its_end, stderr=its_end,
         start_new_session=True,
     )  # fmt: skip
     os.close(its_end)

@@ -7,11 +7,11 @@ from importlib.metadata import version
 import pytest
 
 from redbroker.wire import record_set
-from tests.support.command import command
+from tests.support.command import as_json, command
 
 
 def test_the_version_is_the_packages() -> None:
-    assert command("version", "--format", "json").json["redbroker"] == version("redbroker")
+    assert as_json("version")["redbroker"] == version("redbroker")
     assert command("version").out.startswith(f"redbroker {version('redbroker')} ")
 
 
@@ -26,5 +26,5 @@ def test_the_version_shows_how_records_are_decoded(
     decoder: object, short: str, sentence: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(record_set, "compiled", decoder)
-    assert command("version", "--format", "json").json["decoder"] == short
+    assert as_json("version")["decoder"] == short
     assert sentence in command("version").out

@@ -8,7 +8,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -20,7 +19,7 @@ from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.storage import StorageError
 from tests.support.certificates import Authority
-from tests.support.command import command
+from tests.support.command import REDBROKER, command
 from tests.support.quorum import COPY_OPTIONS, Quorum, Voter, a_quorum
 from tests.support.servers import Server, free_port, redis_binary, wait_until
 
@@ -140,7 +139,7 @@ def test_a_copied_folder_is_reported(quorum: Quorum, copied_voter: Voter) -> Non
 def test_a_voter_starts_only_if_others_cannot_misuse_it(tmp_path: Path) -> None:
     words = ("--host", "0.0.0.0", "--port", str(free_port()), "--data-dir", str(tmp_path))
     reply = subprocess.run(
-        [sys.executable, "-m", "redbroker", "voter", *words],
+        [*REDBROKER, "voter", *words],
         env=os.environ | {"REDBROKER_LOG_FORMAT": "json"},
         capture_output=True,
         text=True,

@@ -7,7 +7,6 @@ import re
 import signal
 import socket
 import subprocess
-import sys
 import time
 import urllib.request
 from pathlib import Path
@@ -18,6 +17,7 @@ from examples.clients import Consuming, Producing, create_topic, leaders
 from examples.processes import Process
 from redbroker.cli.worker_processes import STABLE_S, Worker
 from redbroker.config import Settings
+from tests.support.command import REDBROKER
 from tests.support.servers import free_port, wait_until
 
 pytestmark = pytest.mark.system
@@ -87,7 +87,7 @@ def test_a_worker_that_keeps_dying_waits_longer_each_time() -> None:
 
 
 def test_dev_does_not_ignore_the_number_of_workers(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "redbroker", "dev", "--port", "0", "--data-dir", str(tmp_path)]
+    command = [*REDBROKER, "dev", "--port", "0", "--data-dir", str(tmp_path)]
     env = {**os.environ, "REDBROKER_WORKERS": "3"}
     failed = subprocess.run(command, capture_output=True, text=True, timeout=30, env=env)
     assert failed.returncode == 2
@@ -96,7 +96,7 @@ def test_dev_does_not_ignore_the_number_of_workers(tmp_path: Path) -> None:
 
 def test_ctrl_c_lets_every_worker_drain_and_none_outlives_its_parent(tmp_path: Path) -> None:
     port = free_port()
-    words = [sys.executable, "-m", "redbroker", "worker", "--workers", "2", "--port", str(port), "--storage"]
+    words = [*REDBROKER, "worker", "--workers", "2", "--port", str(port), "--storage"]
     terminal = subprocess.Popen(
         [*words, f"embedded:{tmp_path}"], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, process_group=0
     )
@@ -115,7 +115,7 @@ def test_ctrl_c_lets_every_worker_drain_and_none_outlives_its_parent(tmp_path: P
 
 def test_a_worker_that_cannot_start_ends_the_command_with_one_sentence() -> None:
     def fails(*words: str, port: int) -> str:
-        command = [sys.executable, "-m", "redbroker", "worker", "--workers", "2", "--port", str(port), *words]
+        command = [*REDBROKER, "worker", "--workers", "2", "--port", str(port), *words]
         env = {**os.environ, "REDBROKER_STORAGE_START_MS": "0"}
         failed = subprocess.run(command, capture_output=True, text=True, timeout=30, env=env)
         assert failed.returncode == 1

@@ -21,6 +21,13 @@ def site(valkey: Server) -> Iterator[Site]:
         yield site
 
 
+@pytest.fixture
+def guarded(valkey: Server) -> Iterator[Site]:
+    """A console that checks ACLs. `as_alice` sends requests to it."""
+    with running_console(valkey.url, secret="s", acls=True) as site:
+        yield site
+
+
 @pytest.fixture(scope="session")
 def shared_chromium() -> Iterator[Any]:
     """The browser of all tests in this process, and the event loop of Playwright. Its start takes seconds."""

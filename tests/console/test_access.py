@@ -29,6 +29,7 @@ from redbroker.console.files import url_of
 from redbroker.engine.groups.offsets import Commit
 from redbroker.security.acls import Operation, ResourceType
 from tests.support.console import QUICK, Site, allow, as_alice, running_console
+from tests.support.failures import paused
 from tests.support.servers import Server, wait_until
 
 
@@ -69,8 +70,7 @@ def test_another_name_of_this_machine_gets_no_page(site: Site) -> None:
 
 def test_a_link_cannot_say_what_has_happened(site: Site) -> None:
     async def fill(connection: Connection) -> None:
-        async with Admin(connection) as admin:
-            await admin.create_topic("orders", 1)
+        await connection.engine.topics.create("orders", 1)
         await connection.engine.offsets.commit("billing", [Commit("orders", 0, 0)])
 
     site.run(fill)
@@ -100,7 +100,6 @@ def test_responses_with_data_are_not_stored_and_files_are_until_they_change(site
     assert site.get("/static/console.js", headers={"If-None-Match": old.headers["etag"]}).status_code == 304
 
 
-@pytest.mark.anyio
 async def test_every_change_is_in_the_audit_log(caplog: pytest.LogCaptureFixture) -> None:
     async def change(request: Request) -> Response:
         if details := dict(request.query_params):
@@ -195,28 +194,27 @@ async def few_rights(connection: Connection) -> None:
     await allow(connection, "kafka-cluster", ResourceType.CLUSTER, Operation.DESCRIBE)
 
 
-def test_with_few_rights_no_page_has_a_name_of_others(valkey: Server) -> None:
-    with running_console(valkey.url, secret="s", acls=True) as site:
-        site.run(few_rights)
-        wait_until(lambda: "billing" in as_alice(site, "GET", "/").text)
-        for path, status in {
-            "/": 200,
-            "/topics?internal=1": 200,
-            "/topics/orders/groups": 200,
-            "/topics/salarie": 404,
-            "/groups": 200,
-            "/group?name=billing": 200,
-            "/group?name=payrol": 404,
-            "/group/seek?name=billing": 200,
-            "/group/seek?name=billing&to=start": 200,
-            "/group/seek?name=billing&to=start&topic=orders": 200,
-            "/group/delete?name=billing": 200,
-            "/find?name=a": 200,
-        }.items():
-            response = as_alice(site, "GET", path)
-            assert response.status_code == status, path
-            assert not re.search("salaries|payroll", response.text), path
-        assert as_alice(site, "GET", "/group/seek?name=billing&to=start&topic=salarie").status_code == 403
+def test_with_few_rights_no_page_has_a_name_of_others(guarded: Site) -> None:
+    guarded.run(few_rights)
+    wait_until(lambda: "billing" in as_alice(guarded, "GET", "/").text)
+    for path, status in {
+        "/": 200,
+        "/topics?internal=1": 200,
+        "/topics/orders/groups": 200,
+        "/topics/salarie": 404,
+        "/groups": 200,
+        "/group?name=billing": 200,
+        "/group?name=payrol": 404,
+        "/group/seek?name=billing": 200,
+        "/group/seek?name=billing&to=start": 200,
+        "/group/seek?name=billing&to=start&topic=orders": 200,
+        "/group/delete?name=billing": 200,
+        "/find?name=a": 200,
+    }.items():
+        response = as_alice(guarded, "GET", path)
+        assert response.status_code == status, path
+        assert not re.search("salaries|payroll", response.text), path
+    assert as_alice(guarded, "GET", "/group/seek?name=billing&to=start&topic=salarie").status_code == 403
 
 
 def test_with_few_rights_no_page_has_a_number_of_others(valkey: Server) -> None:
@@ -243,8 +241,7 @@ def test_with_few_rights_no_page_has_a_number_of_others(valkey: Server) -> None:
 
 def test_with_few_rights_no_error_names_a_server() -> None:
     async def fill(connection: Connection) -> None:
-        async with Admin(connection) as admin:
-            await admin.create_topic("orders", 1)
+        await connection.engine.topics.create("orders", 1)
         await connection.engine.offsets.commit("billing", [Commit("orders", 0, 0)])
         await allow(connection, "orders", ResourceType.TOPIC, Operation.READ)
         await allow(connection, "billing", ResourceType.GROUP, Operation.READ)
@@ -253,12 +250,9 @@ def test_with_few_rights_no_error_names_a_server() -> None:
     with Server() as server, running_console(server.url, secret="s", acls=True, storage_timeout_ms=300) as site:
         site.run(fill)
         wait_until(lambda: as_alice(site, "GET", "/topics/orders").status_code == 200)
-        server.stop()
-        try:
+        with paused(server):
             responses = [as_alice(site, "GET", path) for path in ("/topics/orders", "/group?name=billing", "/groups")]
             responses.append(as_alice(site, "POST", "/topics", {"name": "new"}))
-        finally:
-            server.cont()
     assert any("Redis did not reply" in each.text for each in responses)
     assert not [each.url for each in responses if server.address in each.text]
 
@@ -268,8 +262,7 @@ def test_the_change_of_a_topic_names_no_application_of_others(valkey: Server, mo
         return [SimpleNamespace(id="payroll", parts=[SimpleNamespace(topics=["orders"], stores=["sums"])])]
 
     async def fill(connection: Connection) -> None:
-        async with Admin(connection) as admin:
-            await admin.create_topic("orders", 1)
+        await connection.engine.topics.create("orders", 1)
         await allow(connection, "orders", ResourceType.TOPIC, Operation.ALL)
 
     monkeypatch.setattr("redbroker.operations.topics.applications_with", applications)
@@ -301,31 +294,27 @@ def test_no_link_changes_anything(valkey: Server) -> None:
 def test_a_change_that_redis_may_have_stored_is_in_the_audit_log(caplog: pytest.LogCaptureFixture) -> None:
     with Server() as server, running_console(server.url, storage_timeout_ms=300) as site:
         site.text("/topics")
-        server.stop()
-        try:
+        with paused(server):
             assert site.post("/topics", name="orders").status_code == 503
-        finally:
-            server.cont()
     assert any('"change":"POST /topics"' in each.message for each in caplog.records)
 
 
 FORM = {"name": "payroll", "topic": "salaries", "plan": '[["salaries",0,1,0]]', "value": "x"}
 
 
-def test_without_rights_no_page_has_a_name_and_no_change_is_possible(valkey: Server) -> None:
-    with running_console(valkey.url, secret="s", acls=True) as site:
-        site.run(secrets)
-        mallory = {name.decode(): value.decode() for name, value in visitor_headers("s", "User:mallory", "10.0.0.7")}
-        for method, path, named in routes():
-            headers = {**mallory, "Origin": site.url}
-            response = httpx.request(method, site.url + path, data=FORM, headers=headers, **QUICK)
-            assert response.status_code == 403 if named or method == "POST" else response.status_code < 500, path
-            assert valkey.address not in response.text, path
-            if "salaries" not in path:
-                assert not re.search("salaries|payroll", response.text), path
-        for path in ("/", "/topics", "/groups", "/dead-letters"):
-            text = site.get(path, headers=mallory).text
-            assert re.search("what you may see|that you may (see|read)", text), "an empty list is no empty cluster"
+def test_without_rights_no_page_has_a_name_and_no_change_is_possible(guarded: Site, valkey: Server) -> None:
+    guarded.run(secrets)
+    mallory = {name.decode(): value.decode() for name, value in visitor_headers("s", "User:mallory", "10.0.0.7")}
+    for method, path, named in routes():
+        headers = {**mallory, "Origin": guarded.url}
+        response = httpx.request(method, guarded.url + path, data=FORM, headers=headers, **QUICK)
+        assert response.status_code == 403 if named or method == "POST" else response.status_code < 500, path
+        assert valkey.address not in response.text, path
+        if "salaries" not in path:
+            assert not re.search("salaries|payroll", response.text), path
+    for path in ("/", "/topics", "/groups", "/dead-letters"):
+        text = guarded.get(path, headers=mallory).text
+        assert re.search("what you may see|that you may (see|read)", text), "an empty list is no empty cluster"
 
 
 def test_a_read_only_console_changes_nothing(valkey: Server) -> None:

@@ -18,8 +18,8 @@ from redbroker.operations.resending import BusyError, Selection, resend
 from redbroker.operations.retries import waiting_retries
 from redbroker.security.acls import Operation, ResourceType
 from redbroker.wire.records import Record, build_batch
-from tests.support.console import Site, allow, as_alice, running_console
-from tests.support.servers import Server, wait_until
+from tests.support.console import Site, allow, as_alice
+from tests.support.servers import wait_until
 
 CAUSES = ("ValueError: There is no address for order {}", "KeyError: 'customer'")
 
@@ -170,15 +170,14 @@ def test_messages_that_wait_for_a_retry_are_shown(site: Site) -> None:
     assert re.search(r"visits count 1 in 3 m \d+ s in 3 m \d+ s no app is running", site.text("/dead-letters"))
 
 
-def test_letters_are_not_sent_to_topics_that_the_visitor_may_not_write(valkey: Server) -> None:
-    with running_console(valkey.url, secret="s", acls=True) as site:
-        site.run(fill)
-        assert as_alice(site, "GET", "/dead-letters/orders.dlq").status_code == 403
-        site.run(lambda connection: allow(connection, "orders.dlq", ResourceType.TOPIC, Operation.READ))
-        wait_until(lambda: as_alice(site, "GET", "/dead-letters/orders.dlq").status_code == 200)
-        sent = as_alice(site, "POST", "/dead-letters/orders.dlq/resend", {"letter-0:1": "on"}).text
-        assert "1 letter not sent: User:alice does not have the right Write Topic." in sent
-        assert not site.run(orders)
+def test_letters_are_not_sent_to_topics_that_the_visitor_may_not_write(guarded: Site) -> None:
+    guarded.run(fill)
+    assert as_alice(guarded, "GET", "/dead-letters/orders.dlq").status_code == 403
+    guarded.run(lambda connection: allow(connection, "orders.dlq", ResourceType.TOPIC, Operation.READ))
+    wait_until(lambda: as_alice(guarded, "GET", "/dead-letters/orders.dlq").status_code == 200)
+    sent = as_alice(guarded, "POST", "/dead-letters/orders.dlq/resend", {"letter-0:1": "on"}).text
+    assert "1 letter not sent: User:alice does not have the right Write Topic." in sent
+    assert not guarded.run(orders)
 
 
 def test_two_processes_do_not_resend_at_the_same_time(site: Site) -> None:

@@ -18,9 +18,9 @@ from redbroker.machines.classic_group import Leave, LeaveGroup
 from redbroker.operations.applications import applications_of
 from redbroker.operations.positions import Position
 from redbroker.security.acls import Operation, ResourceType
-from tests.support.console import Site, allow, as_alice, running_console
+from tests.support.console import Site, allow, as_alice
 from tests.support.members import Member
-from tests.support.servers import Server, wait_until
+from tests.support.servers import wait_until
 
 
 async def fill(connection: Connection) -> None:
@@ -30,6 +30,12 @@ async def fill(connection: Connection) -> None:
         for number in range(40):
             await producer.send("orders", b"%d" % number, partition=number % 2)
     await connection.engine.offsets.commit("billing", [Commit("orders", 0, 8), Commit("orders", 1, 12)])
+
+
+@pytest.fixture
+def site(site: Site) -> Site:
+    site.run(fill)
+    return site
 
 
 async def committed(connection: Connection) -> list[int]:
@@ -72,7 +78,6 @@ MOVES = [
 
 
 def test_what_the_preview_shows_is_committed(site: Site) -> None:
-    site.run(fill)
     for chosen, sentence, offsets in MOVES:
         path = f"/group/seek?name=billing&{chosen}"
         assert sentence in site.text(path)
@@ -83,7 +88,6 @@ def test_what_the_preview_shows_is_committed(site: Site) -> None:
 
 
 def test_offsets_that_changed_after_the_preview_are_kept(site: Site) -> None:
-    site.run(fill)
     path = "/group/seek?name=billing&to=start"
     plan = plan_in(site, path)
     site.run(lambda connection: connection.engine.offsets.commit("billing", [Commit("orders", 1, 15)]))
@@ -96,7 +100,6 @@ def test_offsets_that_changed_after_the_preview_are_kept(site: Site) -> None:
 
 
 def test_a_group_with_members_is_neither_moved_nor_deleted(site: Site) -> None:
-    site.run(fill)
     path = "/group/seek?name=billing&to=start"
     plan = plan_in(site, path)
     site.run(lambda connection: Member(connection.engine.groups, "billing", "worker-7").enter())
@@ -110,7 +113,6 @@ def test_a_group_with_members_is_neither_moved_nor_deleted(site: Site) -> None:
 
 def test_retry_topics_and_stream_applications_are_left_alone(site: Site) -> None:
     async def retry(connection: Connection) -> None:
-        await fill(connection)
         await connection.engine.topics.create("orders.billing.retry-1", 1)
         await connection.engine.offsets.commit("billing", [Commit("orders.billing.retry-1", 0, 0)])
 
@@ -126,7 +128,6 @@ def test_retry_topics_and_stream_applications_are_left_alone(site: Site) -> None
 
 
 def test_a_person_resets_a_group_and_sees_the_consumer_read_again(site: Site, tab: Any) -> None:
-    site.run(fill)
     assert site.run(first_read) == b"16"
     site.run(lambda connection: Member(connection.engine.groups, "billing", "worker-7").enter())
     tab.goto("/group?name=billing")
@@ -144,29 +145,27 @@ def test_a_person_resets_a_group_and_sees_the_consumer_read_again(site: Site, ta
 
 
 def test_a_group_is_deleted_after_a_page_that_shows_what_is_lost(site: Site) -> None:
-    site.run(fill)
     shown = site.text("/group/delete?name=billing")
     assert "loses its place in 2 partitions of orders. It has not read 20 messages yet." in shown
     assert site.post("/group/delete?name=billing").headers["location"] == "/groups?result=billing"
     assert site.get("/group?name=billing").status_code == 404
 
 
-def test_a_visitor_moves_only_what_the_acls_allow(valkey: Server) -> None:
-    with running_console(valkey.url, secret="s", acls=True) as site:
-        site.run(fill)
-        site.run(lambda connection: allow(connection, "billing", ResourceType.GROUP, Operation.READ))
-        path = "/group/seek?name=billing&to=start"
-        plan = {"plan": '[["orders",0,8,0]]'}
-        wait_until(lambda: "Move offsets" in as_alice(site, "GET", "/group?name=billing").text)
-        assert "orders" not in as_alice(site, "GET", "/group?name=billing").text
-        assert "This group also reads topics that you may not see." in as_alice(site, "GET", path).text
-        denied = as_alice(site, "POST", path, plan)
-        assert denied.status_code == 403
-        assert "redbroker acl add alice -o read --topic orders" in denied.text
-        assert as_alice(site, "POST", "/group/delete?name=billing").status_code == 403
-        site.run(lambda connection: allow(connection, "orders", ResourceType.TOPIC, Operation.READ))
-        wait_until(lambda: as_alice(site, "POST", path, plan).status_code == 303)
-        assert site.run(committed) == [0, 12]
+def test_a_visitor_moves_only_what_the_acls_allow(guarded: Site) -> None:
+    guarded.run(fill)
+    guarded.run(lambda connection: allow(connection, "billing", ResourceType.GROUP, Operation.READ))
+    path = "/group/seek?name=billing&to=start"
+    plan = {"plan": '[["orders",0,8,0]]'}
+    wait_until(lambda: "Move offsets" in as_alice(guarded, "GET", "/group?name=billing").text)
+    assert "orders" not in as_alice(guarded, "GET", "/group?name=billing").text
+    assert "This group also reads topics that you may not see." in as_alice(guarded, "GET", path).text
+    denied = as_alice(guarded, "POST", path, plan)
+    assert denied.status_code == 403
+    assert "redbroker acl add alice -o read --topic orders" in denied.text
+    assert as_alice(guarded, "POST", "/group/delete?name=billing").status_code == 403
+    guarded.run(lambda connection: allow(connection, "orders", ResourceType.TOPIC, Operation.READ))
+    wait_until(lambda: as_alice(guarded, "POST", path, plan).status_code == 303)
+    assert guarded.run(committed) == [0, 12]
 
 
 def test_positions_are_read_as_people_write_them() -> None:

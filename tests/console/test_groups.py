@@ -57,8 +57,7 @@ def test_a_group_with_any_name_has_a_page(site: Site) -> None:
 
 
 async def join_jobs(connection: Connection) -> None:
-    async with Admin(connection) as admin:
-        await admin.create_topic("jobs", 3)
+    await connection.engine.topics.create("jobs", 3)
     heartbeat = ShareHeartbeat("a", 0, topics=("jobs",), client_id="worker-1", client_host="10.0.0.1")
     await connection.engine.groups.share_heartbeat("mails", heartbeat)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from typing import Any
 
 import pytest
@@ -13,9 +12,7 @@ from redbroker.console import history
 from redbroker.console.history import History, Series
 from redbroker.engine.groups.offsets import Commit
 from tests.support.console import Site
-from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
+from tests.support.servers import Server, wait_until
 
 
 class Clock:
@@ -107,17 +104,14 @@ async def test_the_number_of_samples_topics_and_partitions_has_a_limit(
 @pytest.mark.usefixtures("frequent_samples")
 def test_the_console_samples_by_itself_and_charts_get_columns(site: Site) -> None:
     async def fill(connection: Connection) -> None:
-        async with Admin(connection) as admin:
-            await admin.create_topic("orders", 2)
+        await connection.engine.topics.create("orders", 2)
         await connection.engine.offsets.commit("a group/1", [Commit("orders", 0, 0)])
 
     site.run(fill)
-    deadline = time.monotonic() + 15
-    while True:
-        found: Any = site.get("/charts/lag", params={"group": "a group/1"}).json()
-        if found[0] and found[1][-1] is not None:
-            break
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-    assert [column[-1] for column in found[1:]] == [0, 0]
+
+    def newest() -> list[Any]:
+        return [column[-1] for column in site.get("/charts/lag", params={"group": "a group/1"}).json()[1:] if column]
+
+    wait_until(lambda: newest() and newest()[0] is not None, 15)
+    assert newest() == [0, 0]
     assert len(site.get("/charts/traffic", params={"topic": "orders"}).json()) == 2

@@ -14,8 +14,8 @@ from redbroker import Admin, Connection, Producer
 from redbroker.console import messages, scanning
 from redbroker.console.messages import ROWS
 from redbroker.security.acls import Operation, ResourceType
-from tests.support.console import Site, allow, as_alice, running_console
-from tests.support.servers import Server, wait_until
+from tests.support.console import Site, allow, as_alice
+from tests.support.servers import wait_until
 
 EIGHT_MS = 1_768_464_000_000
 """2026-01-15 08:00 UTC."""
@@ -120,22 +120,21 @@ def test_the_form_keeps_positions_that_it_does_not_offer(site: Site) -> None:
     assert len(orders(site.get("/topics/orders?from=time&time=").text)) == 3
 
 
-def test_each_right_shows_its_part(valkey: Server) -> None:
-    with running_console(valkey.url, secret="s", acls=True) as site:
-        site.run(filled(3))
-        paths = ("/topics/orders", "/topics/orders/messages/0/0", "/topics/orders/messages/0/0/value")
-        assert [as_alice(site, "GET", path).status_code for path in paths] == [403, 403, 403]
-        site.run(lambda connection: allow(connection, "orders", ResourceType.TOPIC, Operation.DESCRIBE))
-        wait_until(lambda: as_alice(site, "GET", paths[0]).status_code == 200)
-        page = as_alice(site, "GET", paths[0]).text
-        assert "You may not read the messages" in page
-        assert not orders(page)
-        assert [as_alice(site, "GET", path).status_code for path in paths] == [200, 403, 403]
-        site.run(lambda connection: allow(connection, "orders", ResourceType.TOPIC, Operation.READ))
-        wait_until(lambda: as_alice(site, "GET", paths[1]).status_code == 200)
-        assert len(orders(as_alice(site, "GET", paths[0]).text)) == 3
-        for path in ("/topics/orders/produce", "/topics/orders/messages/0/0/send-again"):
-            assert as_alice(site, "POST", path, {"value": "x"}).status_code == 403
+def test_each_right_shows_its_part(guarded: Site) -> None:
+    guarded.run(filled(3))
+    paths = ("/topics/orders", "/topics/orders/messages/0/0", "/topics/orders/messages/0/0/value")
+    assert [as_alice(guarded, "GET", path).status_code for path in paths] == [403, 403, 403]
+    guarded.run(lambda connection: allow(connection, "orders", ResourceType.TOPIC, Operation.DESCRIBE))
+    wait_until(lambda: as_alice(guarded, "GET", paths[0]).status_code == 200)
+    page = as_alice(guarded, "GET", paths[0]).text
+    assert "You may not read the messages" in page
+    assert not orders(page)
+    assert [as_alice(guarded, "GET", path).status_code for path in paths] == [200, 403, 403]
+    guarded.run(lambda connection: allow(connection, "orders", ResourceType.TOPIC, Operation.READ))
+    wait_until(lambda: as_alice(guarded, "GET", paths[1]).status_code == 200)
+    assert len(orders(as_alice(guarded, "GET", paths[0]).text)) == 3
+    for path in ("/topics/orders/produce", "/topics/orders/messages/0/0/send-again"):
+        assert as_alice(guarded, "POST", path, {"value": "x"}).status_code == 403
 
 
 def test_a_person_finds_a_message_among_many_opens_it_and_copies_it(

@@ -17,6 +17,7 @@ from redbroker.operations.exposure import ending_certificates
 from redbroker.operations.findings import STOPS_ALL
 from redbroker.operations.quorum_health import Health
 from tests.support.console import Site, running_console
+from tests.support.failures import paused
 from tests.support.servers import Server, wait_until
 
 
@@ -83,13 +84,10 @@ def test_lost_data_are_a_problem_while_they_are_lost() -> None:
 def test_the_page_opens_while_redis_hangs_and_names_the_server() -> None:
     with Server() as server, running_console(server.url) as site:
         assert "does not reply" not in site.text("/")
-        server.stop()
-        try:
+        with paused(server):
             began_s = time.monotonic()
             assert f"Redis at {server.address} does not reply" in site.text("/")
             assert time.monotonic() - began_s < 4
-        finally:
-            server.cont()
         wait_until(lambda: "does not reply" not in site.text("/"))
 
 

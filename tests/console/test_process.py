@@ -113,7 +113,6 @@ def test_a_process_that_hangs_ends_with_a_traceback() -> None:
     assert "in main" in ended.stderr
 
 
-@pytest.mark.anyio
 @pytest.mark.parametrize("program", ["/nothing", "/bin/false"])
 async def test_a_console_that_cannot_start_keeps_no_visitor_waiting(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, program: str

@@ -25,6 +25,12 @@ async def create(connection: Connection) -> None:
         await producer.send("orders", ODD.value, key=ODD.key, headers=ODD.headers, partition=1)
 
 
+@pytest.fixture
+def site(site: Site) -> Site:
+    site.run(create)
+    return site
+
+
 def stored(site: Site, partition: int, offset: int) -> tuple[Any, ...]:
     """Key, value and headers of a message, from its downloads."""
     path = f"/topics/orders/messages/{partition}/{offset}"
@@ -33,7 +39,6 @@ def stored(site: Site, partition: int, offset: int) -> tuple[Any, ...]:
 
 
 def test_a_person_writes_a_message_and_sends_it_again(site: Site, tab: Any) -> None:
-    site.run(create)
     tab.goto("/topics/orders")
     tab.get_by_role("link", name="Produce").click()
     tab.get_by_label("Key", exact=True).fill("table-4")
@@ -60,7 +65,6 @@ def test_an_impatient_person_sends_a_message_once(site: Site, tab: Any, monkeypa
         await asyncio.sleep(0.6)
         return await message_at(*arguments)
 
-    site.run(create)
     tab.goto("/topics/orders/messages/1/0")
     monkeypatch.setattr(produce, "message_at", slow)
     tab.evaluate("""() => {
@@ -74,7 +78,6 @@ def test_an_impatient_person_sends_a_message_once(site: Site, tab: Any, monkeypa
 
 
 def test_unusual_bytes_survive_sending_again_and_editing(site: Site, tab: Any) -> None:
-    site.run(create)
     exact = (ODD.key, ODD.value, b"\xff", None, b"a: b\nc")
     assert stored(site, 1, 0) == exact
     response = site.post("/topics/orders/messages/1/0/send-again")
@@ -89,7 +92,6 @@ def test_unusual_bytes_survive_sending_again_and_editing(site: Site, tab: Any) -
 
 
 def test_tombstones_and_missing_keys(site: Site) -> None:
-    site.run(create)
     site.post("/topics/orders/produce", key="a", value="ignored", value_as="null", partition="0")
     site.post("/topics/orders/produce", value="", partition="0")
     assert "Key text 1 B" in site.text("/topics/orders/messages/0/0")

@@ -17,8 +17,6 @@ from redbroker.console import proxy
 from tests.support.raw import RawEngine
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 Console = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 OK = b"HTTP/1.1 200 OK\r\nConnection: close\r\n"
 

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import io
+import sys
 from typing import Any, NamedTuple
 
 import orjson
 
 from redbroker.cli import main
+
+REDBROKER = (sys.executable, "-m", "redbroker")
+"""The first words of a command in a process of its own."""
 
 
 class Result(NamedTuple):
@@ -48,3 +52,15 @@ def command(*words: str) -> Result:
         except SystemExit as left:
             code = left.code if isinstance(left.code, int) else 0
     return Result(code, out.text(), err.text())
+
+
+def as_json(*words: str) -> Any:
+    """Run a command line with `--format json`, and return what it has printed."""
+    return command(*words, "--format", "json").json
+
+
+def failure(code: int, *words: str) -> str:
+    """Run a command line that must end with this exit code, and return its standard error."""
+    result = command(*words)
+    assert result.code == code, result
+    return result.err

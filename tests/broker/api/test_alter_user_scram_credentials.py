@@ -5,8 +5,6 @@ from __future__ import annotations
 import hashlib
 from typing import Any
 
-import pytest
-
 from redbroker.broker.api.alter_user_scram_credentials import API
 from redbroker.errors import ErrorCode
 from redbroker.security.scram import Mechanism, matches
@@ -14,7 +12,6 @@ from redbroker.security.users import find, users_of
 from tests.support.logins import set_password
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
 Deletion, Upsertion = API.request.struct("deletions"), API.request.struct("upsertions")
 SHA_256, SHA_512 = Mechanism
 

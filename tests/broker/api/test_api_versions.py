@@ -20,7 +20,6 @@ from tests.support.servers import Server as Redis
 from tests.support.worker import DirectWorker
 
 load()
-pytestmark = pytest.mark.anyio
 API = api_versions.API
 
 

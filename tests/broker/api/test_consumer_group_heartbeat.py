@@ -12,9 +12,8 @@ from redbroker.broker.api.consumer_group_heartbeat import API
 from redbroker.errors import ErrorCode
 from redbroker.machines.classic_group import JoinGroup, Leave, LeaveGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
+from tests.broker.api.calls import assigned
 from tests.support.worker import DirectWorker, only
-
-pytestmark = pytest.mark.anyio
 
 Owned = API.request.struct("topic_partitions")
 JOIN = {"member_epoch": 0, "rebalance_timeout_ms": 60_000, "topic_partitions": []}
@@ -28,12 +27,6 @@ async def join(worker: DirectWorker, member: str, *topics: str, version: int = 1
 
 async def beat(worker: DirectWorker, member: str, epoch: int, **fields: Any) -> Any:
     return await worker.send(API, 1, group_id="g", member_id=member, member_epoch=epoch, **fields)
-
-
-def partitions(response: Any) -> list[int]:
-    """Return the assigned partitions of the only topic."""
-    assert response.error_code == 0, response.error_message
-    return [number for each in response.assignment.topic_partitions for number in each.partitions]
 
 
 async def all_settled(worker: DirectWorker, topic: Any, members: Sequence[str]) -> dict[str, tuple[int, list[int]]]:
@@ -53,7 +46,7 @@ async def all_settled(worker: DirectWorker, topic: Any, members: Sequence[str]) 
             )
             assert response.error_code == 0, response.error_message
             moved = moved or response.assignment is not None or response.member_epoch != now.epoch
-            state[member] = (response.member_epoch, partitions(response) if response.assignment else owned)
+            state[member] = (response.member_epoch, assigned(response) if response.assignment else owned)
         if not moved:
             return state
     raise AssertionError("the group does not settle")
@@ -63,7 +56,7 @@ async def all_settled(worker: DirectWorker, topic: Any, members: Sequence[str]) 
 async def test_the_first_member_gets_all_partitions_at_once(worker: DirectWorker, version: int) -> None:
     topic = await worker.topic("orders", 3)
     response = await join(worker, "a", "orders", version=version)
-    assert partitions(response) == [0, 1, 2]
+    assert assigned(response) == [0, 1, 2]
     assert response.assignment.topic_partitions[0].topic_id == topic.id
     assert (response.member_id, response.member_epoch) == ("a", 1)
     assert response.heartbeat_interval_ms == worker.broker.settings.group_consumer_heartbeat_interval_ms
@@ -90,12 +83,12 @@ async def test_configs_of_a_group_apply_to_its_members(workers: list[DirectWorke
 async def test_an_assignment_interval_delays_assignments(worker: DirectWorker) -> None:
     await worker.topic("orders", 2)
     await worker.engine.topics.configs.change_group("g", {"consumer.assignment.interval.ms": "15000"})
-    assert partitions(await join(worker, "a", "orders")) == [0, 1]
-    assert partitions(await join(worker, "b", "orders")) == []
+    assert assigned(await join(worker, "a", "orders")) == [0, 1]
+    assert assigned(await join(worker, "b", "orders")) == []
     described = only(await worker.send(DESCRIBE, 1, group_ids=["g"]), "groups")
     assert (described.group_state, described.group_epoch, described.assignment_epoch) == ("Assigning", 2, 1)
     await worker.engine.topics.configs.change_group("g", {}, ["consumer.assignment.interval.ms"])
-    assert partitions(await beat(worker, "a", 1)) == [0]
+    assert assigned(await beat(worker, "a", 1)) == [0]
 
 
 async def test_in_v0_the_coordinator_creates_the_member_id(worker: DirectWorker) -> None:
@@ -109,20 +102,20 @@ async def test_a_member_that_waits_for_partitions_has_a_shorter_heartbeat_interv
     await worker.topic("orders", 2)
     await join(worker, "a", "orders")
     response = await join(worker, "b", "orders")
-    assert partitions(response) == []
+    assert assigned(response) == []
     assert response.heartbeat_interval_ms == worker.broker.settings.group_consumer_settle_interval_ms
 
 
 async def test_partitions_move_between_members_of_two_workers(workers: list[DirectWorker]) -> None:
     topic = await workers[0].topic("orders", 6)
-    assert partitions(await join(workers[0], "a", "orders")) == [0, 1, 2, 3, 4, 5]
-    assert partitions(await join(workers[1], "b", "orders")) == []
+    assert assigned(await join(workers[0], "a", "orders")) == [0, 1, 2, 3, 4, 5]
+    assert assigned(await join(workers[1], "b", "orders")) == []
     result = await beat(workers[0], "a", 1)
-    assert partitions(result) == [0, 1, 2]
+    assert assigned(result) == [0, 1, 2]
     assert (await beat(workers[1], "b", 2)).assignment is None
     done = await beat(workers[1], "a", 1, topic_partitions=[Owned(topic_id=topic.id, partitions=[0, 1, 2])])
     assert done.member_epoch == 2
-    assert partitions(await beat(workers[0], "b", 2)) == [3, 4, 5]
+    assert assigned(await beat(workers[0], "b", 2)) == [3, 4, 5]
     owners = await workers[0].engine.storage.call(
         b"rb", "HGETALL", f"{workers[0].engine.settings.key_prefix}:{{g:g}}:assignment"
     )
@@ -148,18 +141,18 @@ async def test_new_partitions_and_new_topics_come_with_the_next_heartbeat(worker
     await join(workers[0], "a", subscribed_topic_names=None, subscribed_topic_regex="ord.*")
     await workers[1].engine.topics.grow("orders", 2)
     await workers[0].engine.topics.reload()
-    assert partitions(await beat(workers[0], "a", 1)) == [0, 1]
+    assert assigned(await beat(workers[0], "a", 1)) == [0, 1]
     await workers[1].topic("ordinary", 1)
     await workers[0].engine.topics.reload()
-    assert len(partitions(await beat(workers[0], "a", 2))) == 3
+    assert len(assigned(await beat(workers[0], "a", 2))) == 3
     await workers[1].engine.topics.delete("ordinary")
     await workers[0].engine.topics.reload()
-    assert partitions(await beat(workers[0], "a", 3)) == [0, 1]
+    assert assigned(await beat(workers[0], "a", 3)) == [0, 1]
 
 
 async def test_a_new_member_gets_a_topic_that_another_worker_has_just_created(workers: list[DirectWorker]) -> None:
     await workers[1].topic("orders", 2)
-    assert partitions(await join(workers[0], "a", "orders")) == [0, 1]
+    assert assigned(await join(workers[0], "a", "orders")) == [0, 1]
 
 
 async def test_a_member_can_leave_while_the_worker_stops(worker: DirectWorker) -> None:
@@ -187,7 +180,7 @@ async def test_a_static_member_that_returns_gets_its_old_partitions(worker: Dire
     assert (await join(worker, "a2", "orders", instance_id="pod-0")).error_code == ErrorCode.UNRELEASED_INSTANCE_ID
     assert (await beat(worker, "a1", -2, instance_id="pod-0")).member_epoch == -2
     back = await join(worker, "a2", "orders", instance_id="pod-0")
-    assert partitions(back) == [0, 1]
+    assert assigned(back) == [0, 1]
     assert back.member_epoch == 1
     assert (await beat(worker, "a1", 1, instance_id="pod-0")).error_code == ErrorCode.FENCED_INSTANCE_ID
 
@@ -247,7 +240,7 @@ async def test_invalid_fields_are_rejected_with_a_message(
 async def test_a_malicious_pattern_does_not_take_long(worker: DirectWorker) -> None:
     await worker.topic("a" * 200, 1)
     response = await join(worker, "a", subscribed_topic_names=None, subscribed_topic_regex="(((a+)+)+)+b")
-    assert partitions(response) == []
+    assert assigned(response) == []
 
 
 async def test_a_member_id_that_librdkafka_would_misread_is_omitted(worker: DirectWorker) -> None:

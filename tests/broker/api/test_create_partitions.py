@@ -10,8 +10,6 @@ from redbroker.broker.api.create_partitions import API
 from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
-
 WANTED = API.request.struct("topics")
 ASSIGNMENT = API.request.struct("topics.assignments")
 

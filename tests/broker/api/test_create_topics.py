@@ -8,9 +8,8 @@ import pytest
 
 from redbroker.broker.api.create_topics import API
 from redbroker.errors import ErrorCode
+from tests.broker.api.calls import codes
 from tests.support.worker import DirectWorker, only
-
-pytestmark = pytest.mark.anyio
 
 NEW = API.request.struct("topics")
 CONFIG = API.request.struct("topics.configs")
@@ -24,10 +23,6 @@ def new(name: str, partitions: int = -1, factor: int = -1, **more: Any) -> Any:
 async def create(worker: DirectWorker, *topics: Any, version: int = 7, validate_only: bool = False) -> list[Any]:
     response = await worker.send(API, version, topics=list(topics), validate_only=validate_only)
     return list(response.topics)
-
-
-def codes(results: list[Any]) -> list[str]:
-    return [ErrorCode(result.error_code).name for result in results]
 
 
 async def test_the_response_contains_partitions_copies_configs_and_id(worker: DirectWorker) -> None:

@@ -8,11 +8,9 @@ import pytest
 
 from redbroker.broker.api.delete_records import API
 from redbroker.engine.cluster.topic import Topic
-from redbroker.engine.log.log import Append, Appended
 from redbroker.errors import ErrorCode
+from tests.broker.api.calls import put
 from tests.support.worker import DirectWorker, a_batch
-
-pytestmark = pytest.mark.anyio
 
 WANTED = API.request.struct("topics")
 CUT = API.request.struct("topics.partitions")
@@ -20,10 +18,7 @@ CUT = API.request.struct("topics.partitions")
 
 async def fill(worker: DirectWorker, topic: Topic, batches: int = 10, partition: int = 0) -> None:
     for _ in range(batches):
-        batch = a_batch(b"value")
-        entry = Append.of(topic, partition, batch)
-        (appended,) = await worker.engine.log.append([entry], acks=1, timeout_ms=5_000)
-        assert isinstance(appended, Appended)
+        await put(worker, a_batch(b"value"), partition, topic.name)
 
 
 async def cut(worker: DirectWorker, topic: str, *cuts: tuple[int, int], version: int = 2) -> list[tuple[int, str]]:

@@ -8,20 +8,14 @@ from uuid import uuid4
 import pytest
 
 from redbroker.broker.api.delete_topics import API
-from redbroker.errors import ErrorCode
+from tests.broker.api.calls import codes
 from tests.support.worker import DirectWorker
-
-pytestmark = pytest.mark.anyio
 
 WANTED = API.request.struct("topics")
 
 
 async def delete(worker: DirectWorker, *wanted: Any) -> list[Any]:
     return list((await worker.send(API, 6, topics=list(wanted))).responses)
-
-
-def codes(results: list[Any]) -> list[str]:
-    return [ErrorCode(result.error_code).name for result in results]
 
 
 @pytest.mark.parametrize("version", range(API.low, 6))

@@ -11,8 +11,6 @@ from redbroker.errors import ErrorCode
 from redbroker.security.acls import AclBinding
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
-
 Creation, Filter = create_acls.API.request.struct("creations"), delete_acls.API.request.struct("filters")
 
 ANY, MATCH, LITERAL, PREFIXED = 1, 2, 3, 4

@@ -11,8 +11,6 @@ from redbroker.errors import ErrorCode
 from redbroker.security.quotas import CONNECTIONS, PRODUCER_BYTES, QuotaEntity, names_of, pack_quotas
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
-
 Component = API.request.struct("components")
 ALICE, EACH_USER = QuotaEntity("alice"), QuotaEntity("")
 ALICE_ETL, ALICE_EACH = QuotaEntity("alice", "etl"), QuotaEntity("alice", "")

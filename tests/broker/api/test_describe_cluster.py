@@ -8,8 +8,6 @@ from redbroker.broker.api.describe_cluster import API
 from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker, only
 
-pytestmark = pytest.mark.anyio
-
 BROKERS, CONTROLLERS = 1, 2
 
 

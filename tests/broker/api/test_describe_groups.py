@@ -9,8 +9,6 @@ from redbroker.errors import ErrorCode
 from tests.support.memberships import Membership, joined
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.mark.parametrize("version", range(7))
 async def test_every_worker_describes_the_members_of_a_stable_group(workers: list[DirectWorker], version: int) -> None:

@@ -9,8 +9,6 @@ from redbroker.engine.log.log import Append
 from tests.support.storages import on_masters
 from tests.support.worker import DirectWorker, a_batch, only
 
-pytestmark = pytest.mark.anyio
-
 WANTED = API.request.struct("topics")
 
 

@@ -7,20 +7,13 @@ from typing import Any
 
 import pytest
 
-from redbroker.broker.api import describe_producers, produce
+from redbroker.broker.api import describe_producers
 from redbroker.errors import ErrorCode
+from tests.broker.api.calls import put
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker, a_batch, only
 
-pytestmark = pytest.mark.anyio
 API = describe_producers.API
-
-
-async def put(worker: DirectWorker, batch: bytes) -> None:
-    data, part = (produce.API.request.struct(path) for path in ("topic_data", "topic_data.partition_data"))
-    await worker.send(
-        produce.API, 9, acks=1, timeout_ms=1000, topic_data=[data("orders", partition_data=[part(0, batch)])]
-    )
 
 
 async def ask(worker: DirectWorker, topic: str, *partitions: int) -> list[Any]:

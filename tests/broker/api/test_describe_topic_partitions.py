@@ -4,14 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from redbroker.broker.api import metadata
 from redbroker.broker.api.describe_topic_partitions import API
 from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker, only
-
-pytestmark = pytest.mark.anyio
 
 WANTED = API.request.struct("topics")
 CURSOR = API.request.struct("cursor")

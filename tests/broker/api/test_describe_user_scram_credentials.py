@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import pytest
-
 from redbroker.broker.api.describe_user_scram_credentials import API
 from redbroker.errors import ErrorCode
 from redbroker.security.scram import Mechanism
 from tests.support.logins import set_password
 from tests.support.worker import DirectWorker
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_all_users_and_named_ones(worker: DirectWorker) -> None:

@@ -10,9 +10,8 @@ import pytest
 from redbroker.broker.api import add_partitions_to_txn, end_txn, fetch, init_producer_id, produce
 from redbroker.errors import ErrorCode
 from redbroker.wire.records import iter_records, read_header
+from tests.support.signs import still_waits
 from tests.support.worker import DirectWorker, a_batch, only
-
-pytestmark = pytest.mark.anyio
 
 ProduceTopic = produce.API.request.struct("topic_data")
 ProducePart = produce.API.request.struct("topic_data.partition_data")
@@ -109,8 +108,7 @@ async def test_a_commit_of_many_partitions_does_not_wait_for_the_markers_but_con
     monkeypatch.setattr(end_txn, "AWAITED_MAX", 0)
     assert await asyncio.wait_for(writer.end(commit=True), 5) == 0
     reading, writing = asyncio.create_task(read(worker, wait_ms=10_000)), asyncio.create_task(writer.write(b"coffee"))
-    await asyncio.sleep(0.2)
-    assert not reading.done(), "the consumer waits for the marker"
+    assert await still_waits(reading, worker.engine.announcements), "the consumer waits for the marker"
     assert not writing.done(), "so does the next transaction"
     may_write.set()
     assert values(await asyncio.wait_for(reading, 5)) == [b"tea"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 import uuid
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import anyio
 import pytest
 
-from redbroker.broker.api import metadata, produce
+from redbroker.broker.api import metadata
 from redbroker.broker.api.fetch import API
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log import reading
@@ -19,24 +20,14 @@ from redbroker.types import TopicPartition
 from redbroker.wire import schema
 from redbroker.wire.records import read_header
 from redbroker.wire.schema import NULL_UUID
+from tests.broker.api.calls import put
+from tests.support.signs import still_waits
 from tests.support.truncation import save_log, truncate_log
 from tests.support.worker import DirectWorker, a_batch, only, records_of
-
-pytestmark = pytest.mark.anyio
 
 Wanted, Part = API.request.struct("topics"), API.request.struct("topics.partitions")
 Forgotten = API.request.struct("forgotten_topics_data")
 VERSIONS = range(API.low, API.high + 1)
-
-
-async def put(worker: DirectWorker, batch: bytes, partition: int = 0, topic: str = "orders") -> int:
-    data = produce.API.request.struct("topic_data")
-    part = produce.API.request.struct("topic_data.partition_data")
-    wanted = [data(topic, partition_data=[part(partition, batch)])]
-    response = await worker.send(produce.API, 9, acks=1, timeout_ms=1000, topic_data=wanted)
-    result = only(response, "responses", "partition_responses")
-    assert result.error_code == ErrorCode.NONE
-    return int(result.base_offset)
 
 
 async def fetch(worker: DirectWorker, *parts: Any, version: int = 12, topic: Topic | None = None, **fields: Any) -> Any:
@@ -51,8 +42,20 @@ def part(index: int = 0, offset: int = 0, max_bytes: int = 1 << 20, **fields: An
     return Part(index, fetch_offset=offset, partition_max_bytes=max_bytes, **fields)
 
 
+async def fetch_part(worker: DirectWorker, wanted: Any, **fields: Any) -> Any:
+    """Fetch one partition, and return its result."""
+    return only(await fetch(worker, wanted, **fields), "responses", "partitions")
+
+
 async def fetch_one(worker: DirectWorker, offset: int = 0, **fields: Any) -> Any:
-    return only(await fetch(worker, part(offset=offset), **fields), "responses", "partitions")
+    return await fetch_part(worker, part(offset=offset), **fields)
+
+
+async def waiting_fetch(worker: DirectWorker, wanted: Any, **fields: Any) -> asyncio.Task[Any]:
+    """Begin a fetch, and return it when it waits for records."""
+    fetching = asyncio.create_task(fetch_part(worker, wanted, **fields))
+    assert await still_waits(fetching, worker.engine.announcements)
+    return fetching
 
 
 @pytest.mark.parametrize(
@@ -110,7 +113,7 @@ async def test_a_large_batch_is_returned_whole(worker: DirectWorker) -> None:
     values = [bytes([number]) * 900_000 for number in range(2)]
     for value in values:
         await put(worker, a_batch(value))
-    fetched = only(await fetch(worker, part(max_bytes=1 << 22)), "responses", "partitions")
+    fetched = await fetch_part(worker, part(max_bytes=1 << 22))
     assert [record.value for record in records_of(fetched)] == values
 
 
@@ -202,36 +205,19 @@ async def test_partition_max_bytes_limits_each_partition(worker: DirectWorker) -
 
 async def test_an_append_ends_the_wait_at_once(workers: list[DirectWorker]) -> None:
     await workers[0].topic()
-    woken_s: list[float] = []
-
-    async def wait() -> None:
-        fetched = await fetch_one(workers[0], max_wait_ms=20_000)
-        woken_s.append(time.monotonic())
-        assert [record.value for record in records_of(fetched)] == [b"a"]
-
-    with anyio.fail_after(10):
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(wait)
-            await anyio.sleep(0.3)
-            put_s = time.monotonic()
-            await put(workers[1], a_batch(b"a"))
-    assert woken_s[0] - put_s < 1
+    fetching = await waiting_fetch(workers[0], part(), max_wait_ms=20_000)
+    await put(workers[1], a_batch(b"a"))
+    assert [record.value for record in records_of(await asyncio.wait_for(fetching, 1))] == [b"a"]
 
 
 async def test_a_fetch_waits_for_min_bytes(worker: DirectWorker) -> None:
     await worker.topic()
     size = len(a_batch(bytes(100)))
-
-    async def feed() -> None:
-        for _ in range(3):
-            await anyio.sleep(0.1)
-            await put(worker, a_batch(bytes(100)))
-
-    with anyio.fail_after(10):
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(feed)
-            fetched = await fetch_one(worker, max_wait_ms=20_000, min_bytes=3 * size)
-    assert len(records_of(fetched)) == 3
+    fetching = await waiting_fetch(worker, part(), max_wait_ms=20_000, min_bytes=3 * size)
+    for _ in range(3):
+        assert await still_waits(fetching, worker.engine.announcements)
+        await put(worker, a_batch(bytes(100)))
+    assert len(records_of(await asyncio.wait_for(fetching, 10))) == 3
 
 
 async def test_after_max_wait_a_fetch_returns_the_existing_records(worker: DirectWorker) -> None:
@@ -305,12 +291,10 @@ async def put_soon(worker: DirectWorker) -> None:
 
 async def test_a_draining_worker_ends_the_wait_at_once(worker: DirectWorker) -> None:
     await worker.topic()
+    fetching = await waiting_fetch(worker, part(), max_wait_ms=60_000)
+    worker.broker.drain()
     with anyio.fail_after(5):
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(anyio.sleep, 0.2)
-            tasks.start_soon(lambda: fetch_one(worker, max_wait_ms=60_000))
-            await anyio.sleep(0.2)
-            worker.broker.drain()
+        await fetching
         assert (await fetch_one(worker, max_wait_ms=60_000)).error_code == ErrorCode.NONE
 
 
@@ -366,9 +350,9 @@ async def test_an_old_leader_epoch_is_fenced_and_the_response_contains_the_leade
     assert fetched.error_code == ErrorCode.FENCED_LEADER_EPOCH
     assert (fetched.current_leader.leader_id, fetched.current_leader.leader_epoch) == (worker.broker.node_id, epoch)
     assert only(response, "node_endpoints").port == 19_092
-    newer = only(await fetch(worker, part(current_leader_epoch=epoch + 1)), "responses", "partitions")
+    newer = await fetch_part(worker, part(current_leader_epoch=epoch + 1))
     assert newer.error_code == ErrorCode.UNKNOWN_LEADER_EPOCH
-    same = only(await fetch(worker, part(current_leader_epoch=epoch)), "responses", "partitions")
+    same = await fetch_part(worker, part(current_leader_epoch=epoch))
     assert same.error_code == ErrorCode.NONE
 
 
@@ -376,12 +360,12 @@ async def test_the_response_contains_the_end_of_a_last_fetched_epoch_that_lost_r
     await worker.topic()
     await put(worker, a_batch(b"a", b"b"))
     epoch = read_header((await fetch_one(worker)).records).partition_leader_epoch
-    fetched = only(await fetch(worker, part(offset=2, last_fetched_epoch=epoch)), "responses", "partitions")
+    fetched = await fetch_part(worker, part(offset=2, last_fetched_epoch=epoch))
     assert (fetched.error_code, fetched.diverging_epoch.epoch) == (ErrorCode.NONE, -1)
-    fetched = only(await fetch(worker, part(offset=5, last_fetched_epoch=epoch)), "responses", "partitions")
+    fetched = await fetch_part(worker, part(offset=5, last_fetched_epoch=epoch))
     assert (fetched.error_code, len(fetched.records)) == (ErrorCode.NONE, 0)
     assert (fetched.diverging_epoch.epoch, fetched.diverging_epoch.end_offset) == (epoch, 2)
-    fetched = only(await fetch(worker, part(last_fetched_epoch=epoch + 1)), "responses", "partitions")
+    fetched = await fetch_part(worker, part(last_fetched_epoch=epoch + 1))
     assert fetched.error_code == ErrorCode.OFFSET_OUT_OF_RANGE
 
 
@@ -396,20 +380,14 @@ async def test_a_client_without_leader_epoch_notices_that_records_were_lost_whil
     await put(worker, a_batch(b"d"))
     epoch = read_header((await fetch_one(worker)).records).partition_leader_epoch
     waiting = part(offset=4, last_fetched_epoch=epoch)
-    fetched: list[Any] = []
-
-    async def wait() -> None:
-        fetched.append(only(await fetch(worker, waiting, topic=topic, max_wait_ms=5_000), "responses", "partitions"))
-
-    async with anyio.create_task_group() as group:
-        group.start_soon(wait)
-        await anyio.sleep(0.1)
-        await truncate_log(storage, first)
-        for value in (b"e", b"f", b"g"):
-            await put(worker, a_batch(value))
-    assert (fetched[0].error_code, records_of(fetched[0])) == (ErrorCode.FENCED_LEADER_EPOCH, [])
-    fetched = [only(await fetch(worker, waiting, topic=topic), "responses", "partitions")]
-    assert (fetched[0].diverging_epoch.epoch, fetched[0].diverging_epoch.end_offset) == (epoch, 2)
+    fetching = await waiting_fetch(worker, waiting, topic=topic, max_wait_ms=5_000)
+    await truncate_log(storage, first)
+    for value in (b"e", b"f", b"g"):
+        await put(worker, a_batch(value))
+    fetched = await fetching
+    assert (fetched.error_code, records_of(fetched)) == (ErrorCode.FENCED_LEADER_EPOCH, [])
+    fetched = await fetch_part(worker, waiting, topic=topic)
+    assert (fetched.diverging_epoch.epoch, fetched.diverging_epoch.end_offset) == (epoch, 2)
 
 
 async def test_an_unknown_topic_has_its_own_error_by_name_and_by_id(worker: DirectWorker) -> None:
@@ -519,16 +497,9 @@ async def test_a_wait_for_more_bytes_ends_when_another_worker_has_appended_them(
     await first.topic()
     await second.engine.topics.reload()
     await fetch_one(first, max_wait_ms=200)  # the subscription begins
-    fetched = []
-
-    async def wait() -> None:
-        fetched.append(await fetch_one(first, max_wait_ms=3_000, min_bytes=1_000))
-
+    fetching = await waiting_fetch(first, part(), max_wait_ms=3_000, min_bytes=1_000)
     began_s = time.monotonic()
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(wait)
-        await anyio.sleep(0.1)
-        await put(first, a_batch(b"a"))
-        await put(second, a_batch(bytes(2_000)))
+    await put(first, a_batch(b"a"))
+    await put(second, a_batch(bytes(2_000)))
+    assert records_of(await fetching)
     assert time.monotonic() - began_s < 1
-    assert records_of(fetched[0])

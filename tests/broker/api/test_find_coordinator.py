@@ -8,8 +8,6 @@ from redbroker.broker.api.find_coordinator import API
 from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
-
 SHARE_KEY = "my:group:AAAAAAAAAAAAAAAAAAAAAA:0"
 
 

@@ -10,8 +10,6 @@ from redbroker.errors import ErrorCode
 from tests.support.memberships import Membership, joined
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.mark.parametrize("version", range(5))
 async def test_every_worker_accepts_the_heartbeats_of_a_member(workers: list[DirectWorker], version: int) -> None:

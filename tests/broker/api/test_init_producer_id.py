@@ -8,8 +8,6 @@ from redbroker.broker.api.init_producer_id import API
 from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.mark.parametrize("version", range(API.low, API.high + 1))
 async def test_without_transactional_id_the_response_contains_a_new_id_with_epoch_0(

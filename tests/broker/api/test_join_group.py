@@ -16,8 +16,6 @@ from tests.support.memberships import Membership, all_joined, joined
 from tests.support.raw import API_VERSIONS, connected
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.mark.parametrize("version", range(4))
 async def test_before_v4_a_member_joins_without_an_id(worker: DirectWorker, version: int) -> None:

@@ -10,7 +10,6 @@ from redbroker.errors import ErrorCode
 from tests.support.memberships import all_joined, joined
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
 Leaver = API.request.struct("members")
 
 

@@ -9,8 +9,6 @@ from redbroker.engine.groups.offsets import Commit
 from tests.support.memberships import joined
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
-
 
 async def three_groups(worker: DirectWorker) -> None:
     """Create three groups: `active` is stable, `idle` has no members, `simple` has only offsets."""

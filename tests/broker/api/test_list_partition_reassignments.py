@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
-
 from redbroker.broker.api.list_partition_reassignments import API
 from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_there_are_no_reassignments(worker: DirectWorker) -> None:

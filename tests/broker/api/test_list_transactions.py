@@ -12,8 +12,6 @@ from redbroker.errors import ErrorCode, KafkaError
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.mark.parametrize("version", range(3))
 async def test_there_are_no_transactions_and_unknown_states_are_returned(worker: DirectWorker, version: int) -> None:

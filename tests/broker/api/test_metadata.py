@@ -19,8 +19,6 @@ from redbroker.wire.schema import NULL_UUID
 from tests.support.servers import Server
 from tests.support.worker import DirectWorker, only, request_frame, response_of
 
-pytestmark = pytest.mark.anyio
-
 Asked = API.request.struct("topics")
 VERSIONS = range(API.low, API.high + 1)
 

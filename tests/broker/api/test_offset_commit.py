@@ -14,7 +14,6 @@ from redbroker.types import TopicPartition
 from tests.support.memberships import Membership, all_joined, joined
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
 Topic, Partition = API.request.struct("topics"), API.request.struct("topics.partitions")
 
 

@@ -13,7 +13,6 @@ from redbroker.types import TopicPartition
 from tests.support.memberships import joined
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
 Topic, Partition = API.request.struct("topics"), API.request.struct("topics.partitions")
 
 READS_ORDERS = struct.pack(">hih6si", 0, 1, 6, b"orders", -1)

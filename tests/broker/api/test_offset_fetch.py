@@ -12,7 +12,6 @@ from redbroker.errors import ErrorCode
 from tests.support.memberships import joined
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
 OldTopic = API.request.struct("topics")
 Group, Topic = API.request.struct("groups"), API.request.struct("groups.topics")
 

@@ -6,12 +6,10 @@ from typing import Any
 
 import pytest
 
-from redbroker.broker.api import produce
 from redbroker.broker.api.offset_for_leader_epoch import API
 from redbroker.errors import ErrorCode
+from tests.broker.api.calls import put
 from tests.support.worker import DirectWorker, a_batch, only
-
-pytestmark = pytest.mark.anyio
 
 Topic, Partition = API.request.struct("topics"), API.request.struct("topics.partitions")
 
@@ -27,13 +25,7 @@ async def ask(
 async def written(worker: DirectWorker, count: int = 3) -> int:
     """Create a topic with `count` records, and return its leader epoch."""
     topic = await worker.topic()
-    data = produce.API.request.struct("topic_data")
-    part = produce.API.request.struct("topic_data.partition_data")
-    batch = a_batch(*[b"v"] * count)
-    response = await worker.send(
-        produce.API, 9, acks=1, timeout_ms=1000, topic_data=[data("orders", partition_data=[part(0, batch)])]
-    )
-    assert only(response, "responses", "partition_responses").error_code == ErrorCode.NONE
+    await put(worker, a_batch(*[b"v"] * count))
     [bounds] = await worker.engine.log.bounds([(topic, 0)])
     return bounds.leader_epoch  # type: ignore[union-attr]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 import uuid
@@ -22,10 +23,9 @@ from redbroker.engine.log.log import Append, Read
 from redbroker.errors import ErrorCode
 from redbroker.wire.records import iter_records, read_header, with_append_time, with_max_timestamp
 from redbroker.wire.schema import NULL_UUID
+from tests.support.failures import paused
 from tests.support.servers import Server
 from tests.support.worker import DirectWorker, a_batch, only
-
-pytestmark = pytest.mark.anyio
 
 Data, Part = API.request.struct("topic_data"), API.request.struct("topic_data.partition_data")
 
@@ -412,16 +412,9 @@ async def test_a_gap_in_the_sequence_is_out_of_order(worker: DirectWorker) -> No
 
 async def test_requests_sent_without_waiting_keep_their_order(worker: DirectWorker) -> None:
     topic = await worker.topic()
-    offsets: dict[int, int] = {}
-
-    async def send(number: int) -> None:
-        batch = a_batch(b"v%d" % number, producer_id=7, producer_epoch=0, base_sequence=number)
-        offsets[number] = (await put_one(worker, batch)).base_offset
-
-    async with anyio.create_task_group() as tasks:
-        for number in range(20):
-            tasks.start_soon(send, number)
-    assert offsets == {number: number for number in range(20)}
+    batches = [a_batch(b"v%d" % number, producer_id=7, producer_epoch=0, base_sequence=number) for number in range(20)]
+    results = await asyncio.gather(*(put_one(worker, batch) for batch in batches))
+    assert [each.base_offset for each in results] == list(range(20))
     assert len(await stored(worker, topic)) == 20
 
 
@@ -451,13 +444,10 @@ async def test_errors_of_redis_do_not_name_the_server() -> None:
         async with Engine.open(settings) as engine:
             worker = DirectWorker(engine, settings)
             await worker.topic()
-            storage.stop()
-            try:
+            with paused(storage):
                 result = await put_one(worker, a_batch())
                 new = create_topics.API.request.struct("topics")(name="new", num_partitions=1, replication_factor=1)
                 created = only(await worker.send(create_topics.API, 7, topics=[new]), "topics")
-            finally:
-                storage.cont()
     for message in (result.error_message, created.error_message):
         assert message.startswith("Redis ")
         assert storage.address not in message

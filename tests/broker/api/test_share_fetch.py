@@ -19,9 +19,8 @@ from redbroker.engine.shares.reader import ShareReader
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import read_headers
 from tests.support.servers import Server
+from tests.support.signs import still_waits
 from tests.support.worker import DirectWorker, a_batch, records_of
-
-pytestmark = pytest.mark.anyio
 
 FETCH, ACKNOWLEDGE = share_fetch.API, share_acknowledge.API
 Wanted, Partition = FETCH.request.struct("topics"), FETCH.request.struct("topics.partitions")
@@ -181,7 +180,7 @@ async def test_a_group_config_forbids_to_renew_locks(worker: DirectWorker, topic
 async def test_a_fetch_waits_for_records(worker: DirectWorker, topic: Topic) -> None:
     ann = Member(worker, topic)
     waiting = asyncio.create_task(ann.acquire(max_wait_ms=10_000))
-    await asyncio.sleep(0.1)
+    assert await still_waits(waiting, worker.engine.announcements)
     await put(topic, worker, b"0")
     assert await waiting == [(0, 0, 1)]
 

@@ -13,9 +13,8 @@ from redbroker.engine.cluster.rendezvous import Worker
 from redbroker.engine.groups.offsets import Commit
 from redbroker.errors import ErrorCode
 from redbroker.machines.share_group import ShareHeartbeat
+from tests.broker.api.calls import assigned
 from tests.support.worker import DirectWorker, only
-
-pytestmark = pytest.mark.anyio
 
 
 async def beat(worker: DirectWorker, member: str, epoch: int, *topics: str, **fields: Any) -> Any:
@@ -25,22 +24,16 @@ async def beat(worker: DirectWorker, member: str, epoch: int, *topics: str, **fi
     return await worker.send(API, 1, **given)
 
 
-def partitions(response: Any) -> list[int]:
-    """Return the assigned partitions of the only topic."""
-    assert response.error_code == 0, response.error_message
-    return [number for each in response.assignment.topic_partitions for number in each.partitions]
-
-
 async def test_members_of_two_workers_get_their_partitions_at_once(workers: list[DirectWorker]) -> None:
     topic = await workers[0].topic("jobs", 4)
     first = await beat(workers[0], "a", 0, "jobs")
-    assert partitions(first) == [0, 1, 2, 3]
+    assert assigned(first) == [0, 1, 2, 3]
     assert first.assignment.topic_partitions[0].topic_id == topic.id
     assert (first.member_id, first.member_epoch, first.heartbeat_interval_ms) == ("a", 1, 5_000)
-    assert partitions(await beat(workers[1], "b", 0, "jobs")) == [2, 3]
-    assert partitions(await beat(workers[1], "a", 1)) == [0, 1]
+    assert assigned(await beat(workers[1], "b", 0, "jobs")) == [2, 3]
+    assert assigned(await beat(workers[1], "a", 1)) == [0, 1]
     assert (await beat(workers[0], "b", -1)).member_epoch == -1
-    assert partitions(await beat(workers[0], "a", 2)) == [0, 1, 2, 3]
+    assert assigned(await beat(workers[0], "a", 2)) == [0, 1, 2, 3]
 
 
 async def test_a_heartbeat_without_changes_does_not_load_the_group(worker: DirectWorker) -> None:
@@ -53,7 +46,7 @@ async def test_a_heartbeat_without_changes_does_not_load_the_group(worker: Direc
     response = await beat(worker, "a", 1)
     assert (response.error_code, response.member_epoch, response.assignment) == (0, 1, None)
     assert not handled
-    assert partitions(await beat(worker, "a", 1, "jobs")) == [0]
+    assert assigned(await beat(worker, "a", 1, "jobs")) == [0]
     assert [type(event) for event in handled] == [ShareHeartbeat]
 
 
@@ -62,7 +55,7 @@ async def test_new_partitions_come_with_the_next_heartbeat(workers: list[DirectW
     await beat(workers[0], "a", 0, "jobs")
     await workers[1].engine.topics.grow("jobs", 2)
     await workers[0].engine.topics.reload()
-    assert partitions(await beat(workers[0], "a", 1)) == [0, 1]
+    assert assigned(await beat(workers[0], "a", 1)) == [0, 1]
 
 
 async def test_a_group_config_sets_the_heartbeat_interval(worker: DirectWorker) -> None:

@@ -9,9 +9,8 @@ import pytest
 from redbroker.broker.api.sync_group import API
 from redbroker.errors import ErrorCode
 from tests.support.memberships import Membership, all_joined, joined
+from tests.support.signs import still_waits
 from tests.support.worker import DirectWorker
-
-pytestmark = pytest.mark.anyio
 
 
 async def two_that_joined(workers: list[DirectWorker]) -> tuple[Membership, Membership]:
@@ -25,8 +24,7 @@ async def two_that_joined(workers: list[DirectWorker]) -> tuple[Membership, Memb
 async def test_a_member_waits_for_the_assignment_of_a_leader_at_another_worker(workers: list[DirectWorker]) -> None:
     leader, follower = await two_that_joined(workers)
     waiting = asyncio.create_task(follower.sync())
-    await asyncio.sleep(0.1)
-    assert not waiting.done()
+    assert await still_waits(waiting, follower.worker.engine.announcements)
     await leader.sync()
     response = await asyncio.wait_for(waiting, 1)
     assert response.error_code == ErrorCode.NONE

@@ -9,7 +9,6 @@ from redbroker.errors import ErrorCode
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker, only
 
-pytestmark = pytest.mark.anyio
 API = txn_offset_commit.API
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from redbroker.broker.api import write_txn_markers
 from redbroker.broker.authorizer import Authorizer, Right
 from redbroker.broker.session import Session
@@ -12,7 +10,6 @@ from tests.support.requests import error_codes
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
 API = write_txn_markers.API
 
 

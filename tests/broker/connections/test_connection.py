@@ -6,11 +6,13 @@ import asyncio
 import contextlib
 import logging
 import struct
+from collections.abc import AsyncIterator
 from typing import Any, cast
 
 import pytest
 
 from redbroker.broker.api import APIS
+from redbroker.broker.server import Server
 from tests.support.certificates import Authority, Certificate
 from tests.support.raw import (
     API_VERSIONS,
@@ -19,6 +21,7 @@ from tests.support.raw import (
     ECHO_KEY,
     LARGE_KEY,
     SILENT_KEY,
+    Client,
     Stage,
     connected,
     framed,
@@ -26,8 +29,6 @@ from tests.support.raw import (
     serving_raw,
 )
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture
@@ -48,34 +49,49 @@ def protocol(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, ce
         monkeypatch.setattr("tests.support.raw.FREE_PORT", settings)
 
 
-async def test_responses_are_sent_in_the_order_of_requests(stage: Stage) -> None:
+@pytest.fixture
+async def server(stage: Stage) -> AsyncIterator[Server]:
+    """A worker with the default limits."""
+    async with serving_raw(stage) as server:
+        yield server
+
+
+@pytest.fixture
+async def client(server: Server) -> AsyncIterator[Client]:
+    async with connected(server) as client:
+        yield client
+
+
+def padded(number: int, filler: bytes) -> bytes:
+    """An echo request with more bytes at its end."""
+    return framed(struct.pack(">hhih", ECHO_KEY, 0, number, -1) + struct.pack(">q", number) + filler)
+
+
+async def test_responses_are_sent_in_the_order_of_requests(client: Client, stage: Stage) -> None:
     gate = stage.gate(1)
-    async with serving_raw(stage) as server, connected(server) as client:
-        client.send(b"".join(request(ECHO_KEY, n) for n in (1, 2, 3)))
-        await until(lambda: stage.ended == [2, 3])
-        gate.set()
-        assert await client.numbers(3) == [1, 2, 3]
+    client.send(b"".join(request(ECHO_KEY, n) for n in (1, 2, 3)))
+    await until(lambda: stage.ended == [2, 3])
+    gate.set()
+    assert await client.numbers(3) == [1, 2, 3]
 
 
-async def test_requests_begin_in_the_order_of_arrival(stage: Stage) -> None:
-    async with serving_raw(stage) as server, connected(server) as client:
-        client.send(b"".join(request(ECHO_KEY, n) for n in range(250)))
-        assert await client.numbers(250) == list(range(250))
-        assert stage.started == list(range(250))
+async def test_requests_begin_in_the_order_of_arrival(client: Client, stage: Stage) -> None:
+    client.send(b"".join(request(ECHO_KEY, n) for n in range(250)))
+    assert await client.numbers(250) == list(range(250))
+    assert stage.started == list(range(250))
 
 
-async def test_a_request_can_arrive_byte_by_byte(stage: Stage) -> None:
-    async with serving_raw(stage) as server, connected(server) as client:
-        for byte in request(ECHO_KEY, 5):
-            client.send(bytes([byte]))
-            await asyncio.sleep(0)
-        assert await client.numbers(1) == [5]
+async def test_a_request_can_arrive_byte_by_byte(client: Client) -> None:
+    for byte in request(ECHO_KEY, 5):
+        client.send(bytes([byte]))
+        await asyncio.sleep(0)
+    assert await client.numbers(1) == [5]
 
 
 async def test_a_large_frame_between_small_ones_is_received(stage: Stage) -> None:
     filler = bytes(range(256)) * 20_000
     async with serving_raw(stage, control_frame_bytes_max=10_000_000) as server, connected(server) as client:
-        large = framed(struct.pack(">hhih", ECHO_KEY, 0, 2, -1) + struct.pack(">q", 2) + filler)
+        large = padded(2, filler)
         client.send(request(ECHO_KEY, 1) + large + request(ECHO_KEY, 3))
         assert await client.numbers(3) == [1, 2, 3]
         assert stage.started == [1, 2, 3]
@@ -93,49 +109,45 @@ async def test_the_number_of_open_requests_is_limited(stage: Stage) -> None:
         assert stage.running_max == 4
 
 
-async def test_a_request_without_response_does_not_block_later_ones(stage: Stage) -> None:
-    async with serving_raw(stage) as server, connected(server) as client:
-        client.send(request(ECHO_KEY, 1) + request(SILENT_KEY, 2) + request(ECHO_KEY, 3))
-        assert await client.numbers(2) == [1, 3]
-        client.send(request(SILENT_KEY, 4) + request(ECHO_KEY, 5))
-        assert await client.numbers(1) == [5]
+async def test_a_request_without_response_does_not_block_later_ones(client: Client) -> None:
+    client.send(request(ECHO_KEY, 1) + request(SILENT_KEY, 2) + request(ECHO_KEY, 3))
+    assert await client.numbers(2) == [1, 3]
+    client.send(request(SILENT_KEY, 4) + request(ECHO_KEY, 5))
+    assert await client.numbers(1) == [5]
 
 
-async def test_a_request_waits_for_the_responses_to_earlier_ones(stage: Stage) -> None:
+async def test_a_request_waits_for_the_responses_to_earlier_ones(client: Client, stage: Stage) -> None:
     gates = stage.gate(1), stage.gate(4)
-    async with serving_raw(stage) as server, connected(server) as client:
-        client.send(request(ECHO_KEY, 1) + request(LARGE_KEY, 1_000_000) + request(SILENT_KEY, 3))
-        client.send(request(ECHO_KEY, 4) + request(ECHO_KEY, 5) + request(LARGE_KEY, 6))
+    client.send(request(ECHO_KEY, 1) + request(LARGE_KEY, 1_000_000) + request(SILENT_KEY, 3))
+    client.send(request(ECHO_KEY, 4) + request(ECHO_KEY, 5) + request(LARGE_KEY, 6))
+    await until(lambda: stage.started == [1])
+    await asyncio.sleep(0.02)
+    gates[0].set()
+    assert await client.numbers(1) == [1]
+    number, body = await client.response()
+    assert (number, len(body)) == (1_000_000, 1_000_004)
+    await until(lambda: stage.started == [1, 1_000_000, 3, 4, 5] and stage.ended == [1, 5])
+    gates[1].set()
+    assert await client.numbers(3) == [4, 5, 6]
+
+
+async def test_a_delayed_request_is_cancelled_when_its_client_disconnects(server: Server, stage: Stage) -> None:
+    async with connected(server) as client:
+        client.send(request(DELAYED_KEY, 1))
         await until(lambda: stage.started == [1])
-        await asyncio.sleep(0.02)
-        gates[0].set()
-        assert await client.numbers(1) == [1]
-        number, body = await client.response()
-        assert (number, len(body)) == (1_000_000, 1_000_004)
-        await until(lambda: stage.started == [1, 1_000_000, 3, 4, 5] and stage.ended == [1, 5])
-        gates[1].set()
-        assert await client.numbers(3) == [4, 5, 6]
+    await until(lambda: stage.cancelled == [1])
+    await until(lambda: not server.connections and server.budget.held_bytes == 0)
 
 
-async def test_a_delayed_request_is_cancelled_when_its_client_disconnects(stage: Stage) -> None:
-    async with serving_raw(stage) as server:
-        async with connected(server) as client:
-            client.send(request(DELAYED_KEY, 1))
-            await until(lambda: stage.started == [1])
-        await until(lambda: stage.cancelled == [1])
-        await until(lambda: not server.connections and server.budget.held_bytes == 0)
-
-
-async def test_other_requests_run_to_their_end_when_their_client_disconnects(stage: Stage) -> None:
+async def test_other_requests_run_to_their_end_when_their_client_disconnects(server: Server, stage: Stage) -> None:
     gate = stage.gate(1)
-    async with serving_raw(stage) as server:
-        async with connected(server) as client:
-            client.send(request(ECHO_KEY, 1))
-            await until(lambda: stage.started == [1])
-        await until(lambda: not server.connections)
-        gate.set()
-        await until(lambda: stage.ended == [1])
-        assert stage.cancelled == []
+    async with connected(server) as client:
+        client.send(request(ECHO_KEY, 1))
+        await until(lambda: stage.started == [1])
+    await until(lambda: not server.connections)
+    gate.set()
+    await until(lambda: stage.ended == [1])
+    assert stage.cancelled == []
 
 
 async def test_requests_behind_one_that_closes_the_connection_need_no_memory(stage: Stage) -> None:
@@ -180,10 +192,11 @@ async def test_a_client_that_does_not_read_its_responses_is_disconnected(stage: 
         client.writer.transport.set_write_buffer_limits(high=1 << 30)
         client.send(request(LARGE_KEY, 2_000_000) * 500)
         await until(lambda: stage.started)
+        await until(lambda: server.budget.unread_bytes)
         await asyncio.sleep(0.1)
-        assert len(stage.started) < 10  # not 500 times 2 MB
         other.send(API_VERSIONS)
         assert (await other.response())[0] == 99
+        assert len(stage.started) < 10  # not 500 times 2 MB
         await until(lambda: len(server.connections) == 1)
         assert server.metrics.connections_closed["stalled"] == 1
 
@@ -252,18 +265,19 @@ async def test_a_malformed_request_closes_the_connection_after_earlier_responses
     assert len([line for line in caplog.messages if "is closed" in line]) == 1
 
 
-async def test_a_malformed_frame_after_a_delayed_request_closes_the_connection_at_once(stage: Stage) -> None:
-    async with serving_raw(stage) as server:
-        async with connected(server) as client:
-            client.send(request(DELAYED_KEY, 1))
-            await until(lambda: stage.started == [1])
-            client.send(request(32_000, 2))
-            assert await client.closed(2)
-        assert stage.cancelled == [1]
-        async with connected(server) as client:
-            client.send(request(DELAYED_KEY, 3) + request(ECHO_KEY, 4) + request(32_000, 5))  # 3 has not begun
-            assert await client.closed(2)
-        await until(lambda: not server.connections and server.budget.held_bytes == 0)
+async def test_a_malformed_frame_after_a_delayed_request_closes_the_connection_at_once(
+    server: Server, stage: Stage
+) -> None:
+    async with connected(server) as client:
+        client.send(request(DELAYED_KEY, 1))
+        await until(lambda: stage.started == [1])
+        client.send(request(32_000, 2))
+        assert await client.closed(2)
+    assert stage.cancelled == [1]
+    async with connected(server) as client:
+        client.send(request(DELAYED_KEY, 3) + request(ECHO_KEY, 4) + request(32_000, 5))  # 3 has not begun
+        assert await client.closed(2)
+    await until(lambda: not server.connections and server.budget.held_bytes == 0)
 
 
 async def test_connections_above_the_limit_are_rejected(stage: Stage) -> None:
@@ -304,7 +318,7 @@ async def test_reading_pauses_while_frames_need_too_much_memory(stage: Stage) ->
         connected(server) as large,
         connected(server) as other,
     ):
-        large.send(framed(struct.pack(">hhih", ECHO_KEY, 0, 1, -1) + struct.pack(">q", 1) + bytes(600_000)))
+        large.send(padded(1, bytes(600_000)))
         await until(lambda: stage.started == [1])
         assert server.budget.full
         other.send(API_VERSIONS)
@@ -328,16 +342,16 @@ async def test_unread_responses_cannot_use_up_the_memory(stage: Stage) -> None:
     await until(lambda: server.budget.unread_bytes == 0)
 
 
-async def test_a_large_request_without_records_counts_with_the_memory_of_its_objects(stage: Stage) -> None:
+async def test_a_large_request_without_records_counts_with_the_memory_of_its_objects(
+    server: Server, client: Client, stage: Stage
+) -> None:
     gate = stage.gate(1)
-    padded = framed(struct.pack(">hhih", ECHO_KEY, 0, 1, -1) + struct.pack(">q", 1) + bytes(100_000))
-    async with serving_raw(stage) as server, connected(server) as client:
-        client.send(padded)
-        await until(lambda: stage.started == [1])
-        assert server.budget.held_bytes > 3_000_000
-        gate.set()
-        assert await client.numbers(1) == [1]
-        await until(lambda: server.budget.held_bytes == 0)
+    client.send(padded(1, bytes(100_000)))
+    await until(lambda: stage.started == [1])
+    assert server.budget.held_bytes > 3_000_000
+    gate.set()
+    assert await client.numbers(1) == [1]
+    await until(lambda: server.budget.held_bytes == 0)
 
 
 async def test_if_memory_is_short_incomplete_frames_are_received_one_after_the_other(stage: Stage) -> None:
@@ -345,9 +359,7 @@ async def test_if_memory_is_short_incomplete_frames_are_received_one_after_the_o
 
         async def send_large(number: int) -> None:
             async with connected(server) as client:
-                client.send(
-                    framed(struct.pack(">hhih", ECHO_KEY, 0, number, -1) + struct.pack(">q", number) + bytes(900_000))
-                )
+                client.send(padded(number, bytes(900_000)))
                 assert await client.numbers(1) == [number]
 
         async with asyncio.timeout(10), asyncio.TaskGroup() as tasks:

@@ -20,8 +20,6 @@ from tests.support.logins import PASSWORD, LoginClient, login_client, login_requ
 from tests.support.raw import DELAYED_KEY, ECHO_KEY, Stage, connected, request, serving_raw
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.fixture
 async def stack() -> AsyncIterator[AsyncExitStack]:

@@ -28,19 +28,12 @@ from tests.support.certificates import Authority, Certificate
 from tests.support.raw import API_VERSIONS, Client, serving_raw, trusting
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 LISTENER = "public=ssl://127.0.0.1:0"
 
 
 @pytest.fixture
 def anyio_backend(either_loop: Any) -> Any:
     return either_loop
-
-
-@pytest.fixture
-def authority(tmp_path: Path) -> Authority:
-    return Authority(tmp_path)
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import bcrypt
 import httpx
@@ -15,18 +15,16 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 
-from redbroker.broker.http.server import HttpServer
 from redbroker.broker.listeners import console_mode
 from redbroker.broker.logins.passwords import FAILURE_S
 from redbroker.broker.server import Server, serving
 from redbroker.config import Settings
 from redbroker.engine import Engine
+from tests.broker.http.calls import port_of
 from tests.support.certificates import Authority
 from tests.support.logins import PASSWORD, set_password
 from tests.support.raw import trusting
 from tests.support.servers import Server as Valkey
-
-pytestmark = pytest.mark.anyio
 
 LOCAL, REMOTE = "kafka=plaintext://127.0.0.1:0", "kafka=plaintext://0.0.0.0:0"
 LOGIN = "kafka=sasl_plaintext://127.0.0.1:0"
@@ -50,7 +48,7 @@ async def worker(valkey: Valkey, **settings: Any) -> AsyncIterator[Server]:
 
 async def ask(server: Server, path: str = "/topics", *user: str, **options: Any) -> tuple[int, str]:
     """Return the status and the text of a response."""
-    port = cast("HttpServer", server.http).port
+    port = port_of(server)
     scheme = "https" if server.settings.http_tls else "http"
     async with httpx.AsyncClient(verify=options.pop("tls", False), timeout=10) as client:
         response = await client.get(f"{scheme}://127.0.0.1:{port}{path}", auth=user or None, **options)
@@ -128,8 +126,7 @@ async def test_kafka_passwords_need_tls_or_the_setting(valkey: Valkey) -> None:
         assert (await ask(server, "/topics", "alice", PASSWORD))[0] == 200
 
 
-async def test_certificates_have_the_principal_of_the_kafka_port(valkey: Valkey, tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
+async def test_certificates_have_the_principal_of_the_kafka_port(authority: Authority, valkey: Valkey) -> None:
     settings = {
         "http_tls": True, "http_client_subjects": "CN=carol,OU=clients,O=RedBroker", "listeners": [LOGIN],
         "tls_cert_file": authority.issue("worker", "127.0.0.1").both, "tls_client_ca_file": authority.ca,

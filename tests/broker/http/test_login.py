@@ -22,10 +22,10 @@ from redbroker.broker.http.server import HttpServer
 from redbroker.broker.logins.passwords import FAILURE_S
 from redbroker.broker.server import Server
 from redbroker.config import SettingsError
+from tests.broker.http.calls import port_of, response_to
 from tests.support.certificates import Authority
 from tests.support.raw import serving_raw, trusting
 
-pytestmark = pytest.mark.anyio
 # ruff: noqa: ASYNC240  the files are small
 
 TOKEN = "0123456789abcdef"
@@ -58,14 +58,8 @@ async def get(
     host: str = "foreign.example",
 ) -> int:
     """Return the status of one HTTP request."""
-    port = cast("HttpServer", server.http).port
-    reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=tls)
-    login = f"Authorization: {authorization}\r\n" if authorization else ""
-    writer.write(f"GET {path} HTTP/1.1\r\nHost: {host}\r\n{login}\r\n".encode())
-    with anyio.fail_after(10):
-        answer = await reader.read()
-    writer.close()
-    return int(answer.split()[1])
+    headers = [f"Authorization: {authorization}"] if authorization else []
+    return (await response_to(server, path, *headers, host=host, tls=tls))[0]
 
 
 async def test_every_route_except_the_probes_needs_the_login(users: Path) -> None:
@@ -109,8 +103,7 @@ async def test_every_token_of_the_file_is_valid(tmp_path: Path) -> None:
             assert await get(server, authorization=wrong) == 401, wrong
 
 
-async def test_only_certificates_in_the_setting_open_the_metrics(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
+async def test_only_certificates_in_the_setting_open_the_metrics(authority: Authority) -> None:
     settings = {
         "http_port": 0, "http_tls": True, "http_client_subjects": "CN=prometheus,OU=clients,O=RedBroker",
         "tls_cert_file": authority.issue("worker", "127.0.0.1").both, "tls_client_ca_file": authority.ca,
@@ -125,12 +118,8 @@ async def test_only_certificates_in_the_setting_open_the_metrics(tmp_path: Path)
 
 async def test_beyond_loopback_the_metrics_need_a_login_or_a_setting() -> None:
     async with serving_raw(**BEYOND_LOOPBACK) as server:
-        assert [await get(server, path) for path in ("/metrics", "/healthz", "/livez", "/readyz")] == [
-            403,
-            403,
-            200,
-            200,
-        ]
+        for path, status in (("/metrics", 403), ("/healthz", 403), ("/livez", 200), ("/readyz", 200)):
+            assert await get(server, path) == status
     async with serving_raw(**BEYOND_LOOPBACK, http_allow_anonymous=True) as server:
         assert await get(server) == 200
 
@@ -250,7 +239,7 @@ async def test_wrong_logins_are_as_slow_as_at_the_kafka_port(users: Path, tmp_pa
 
 async def test_a_connection_is_for_one_guess(users: Path) -> None:
     async with serving_raw(http_port=0, http_users_file=users) as server:
-        reader, writer = await asyncio.open_connection("127.0.0.1", cast("HttpServer", server.http).port)
+        reader, writer = await asyncio.open_connection("127.0.0.1", port_of(server))
         for each in range(5):
             login = f"Authorization: {basic('alice', str(each))}\r\nConnection: keep-alive\r\n"
             writer.write(f"GET /metrics HTTP/1.1\r\nHost: x\r\n{login}\r\n".encode())
@@ -260,7 +249,7 @@ async def test_a_connection_is_for_one_guess(users: Path) -> None:
 
 async def test_a_client_that_disconnects_holds_no_place(users: Path) -> None:
     async with serving_raw(http_port=0, http_users_file=users) as server:
-        port = cast("HttpServer", server.http).port
+        port = port_of(server)
         for each in range(50):
             _, writer = await asyncio.open_connection("127.0.0.1", port)
             login = f"Authorization: {basic('alice', str(each))}"
@@ -291,7 +280,7 @@ async def test_a_silent_client_is_disconnected(monkeypatch: pytest.MonkeyPatch, 
     monkeypatch.setattr("redbroker.broker.connections.handshakes.HANDSHAKE_S", 0.05)
     certificate = Authority(tmp_path).issue("worker", "127.0.0.1").both
     async with serving_raw(http_port=0, http_tls=tls, tls_cert_file=certificate) as server:
-        reader, writer = await asyncio.open_connection("127.0.0.1", cast("HttpServer", server.http).port)
+        reader, writer = await asyncio.open_connection("127.0.0.1", port_of(server))
         writer.write(b"" if tls else b"GET /livez HTTP/1.1\r\n")
         with anyio.fail_after(5):
             assert await reader.read() == b""
@@ -316,7 +305,7 @@ async def test_prometheus_can_log_in_in_all_three_ways(users: Path, tmp_path: Pa
         "http_tls": True, "tls_cert_file": own.cert, "tls_key_file": own.key, "tls_client_ca_file": authority.ca,
     }  # fmt: skip
     async with serving_raw(**settings) as server:
-        targets = [{"targets": [f"127.0.0.1:{cast('HttpServer', server.http).port}"]}]
+        targets = [{"targets": [f"127.0.0.1:{port_of(server)}"]}]
         jobs = []
         for name, login in logins.items():
             tls = {"ca_file": str(authority.ca), **login.pop("tls_config", {})}

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from redbroker import Admin, Connection
 from redbroker.broker.http.prefix import path_of, prefix_of, with_prefix
 from tests.support.console import Site, running_console
 from tests.support.servers import Server
@@ -40,10 +39,6 @@ def test_text_that_looks_like_a_link_stays() -> None:
 
 
 def test_all_links_and_redirects_lead_through_the_proxy(valkey: Server) -> None:
-    async def fill(connection: Connection) -> None:
-        async with Admin(connection) as admin:
-            await admin.create_topic("orders", 1)
-
     def check(site: Site, path: str) -> None:
         response = site.get(path, headers={"X-Forwarded-Prefix": "/a"})
         assert response.status_code == 200, path
@@ -52,7 +47,7 @@ def test_all_links_and_redirects_lead_through_the_proxy(valkey: Server) -> None:
         assert all(link.startswith("/a/") for link in links), path
 
     with running_console(valkey.url) as site:
-        site.run(fill)
+        site.run(lambda connection: connection.engine.topics.create("orders", 1))
         for path in ("/", "/topics", "/topics/orders", "/topics/orders/change", "/groups", "/queues", "/dead-letters"):
             check(site, path)
             check(site, f"/a{path}")

@@ -9,41 +9,26 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import cast
 
 import anyio
 import orjson
 import pytest
 
-from redbroker.broker.http.server import HttpServer
 from redbroker.broker.server import Server
 from redbroker.config import SettingsError
+from tests.broker.http.calls import port_of, response_to
 from tests.support.certificates import Authority, Certificate
 from tests.support.raw import API_VERSIONS, ECHO_KEY, Stage, connected, request, serving_raw
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
-
-async def get(server: Server, path: str) -> tuple[int, bytes]:
-    """Return the status and the body of one HTTP request."""
-    port = cast("HttpServer", server.http).port
-    reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    writer.write(f"GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
-    with anyio.fail_after(5):
-        answer = await reader.read()
-    writer.close()
-    head, _, body = answer.partition(b"\r\n\r\n")
-    return int(head.split()[1]), body
-
 
 async def test_a_running_worker_is_alive_and_ready() -> None:
     async with serving_raw(http_port=0) as server:
-        assert await get(server, "/livez") == (200, b"alive\n")
-        assert await get(server, "/readyz") == (200, b"ready\n")
-        status, body = await get(server, "/healthz")
+        assert await response_to(server, "/livez") == (200, b"alive\n")
+        assert await response_to(server, "/readyz") == (200, b"ready\n")
+        status, body = await response_to(server, "/healthz")
         assert (status, orjson.loads(body)["node_id"]) == (200, 7)
-        assert (await get(server, "/nothing"))[0] == 404
+        assert (await response_to(server, "/nothing"))[0] == 404
 
 
 async def test_a_draining_worker_is_alive_but_not_ready(stage: Stage) -> None:
@@ -53,9 +38,9 @@ async def test_a_draining_worker_is_alive_but_not_ready(stage: Stage) -> None:
         await until(lambda: stage.started == [1])
         draining = asyncio.create_task(server.drain())
         await until(lambda: not server.accepting)
-        assert (await get(server, "/readyz"))[0] == 503
-        assert (await get(server, "/healthz"))[0] == 503
-        assert (await get(server, "/livez"))[0] == 200
+        assert (await response_to(server, "/readyz"))[0] == 503
+        assert (await response_to(server, "/healthz"))[0] == 503
+        assert (await response_to(server, "/livez"))[0] == 200
         gate.set()
         await draining
 
@@ -63,8 +48,8 @@ async def test_a_draining_worker_is_alive_but_not_ready(stage: Stage) -> None:
 async def test_slow_clients_do_not_keep_others_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("redbroker.broker.http.server.CONNECTIONS_MAX", 3)
     async with serving_raw(http_port=0) as server:
-        slow = [await asyncio.open_connection("127.0.0.1", cast("HttpServer", server.http).port) for _ in range(5)]
-        assert await get(server, "/livez") == (200, b"alive\n")
+        slow = [await asyncio.open_connection("127.0.0.1", port_of(server)) for _ in range(5)]
+        assert await response_to(server, "/livez") == (200, b"alive\n")
         with anyio.fail_after(2):
             assert [await reader.read() for reader, _ in slow[:2]] == [b"", b""]
         for _, writer in slow:
@@ -74,7 +59,7 @@ async def test_slow_clients_do_not_keep_others_out(monkeypatch: pytest.MonkeyPat
 async def test_a_machine_with_many_connections_ends_none_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("redbroker.broker.http.server.CONNECTIONS_MAX", 3)
     async with serving_raw(http_port=0) as server:
-        port = cast("HttpServer", server.http).port
+        port = port_of(server)
         sources = ["127.0.0.2", *["127.0.0.1"] * 5]
         clients = [await asyncio.open_connection("127.0.0.1", port, local_addr=(each, 0)) for each in sources]
         with anyio.fail_after(2):
@@ -88,7 +73,7 @@ async def test_a_machine_with_many_connections_ends_none_of_others(monkeypatch: 
 
 async def test_malformed_requests_do_not_fill_the_log(caplog: pytest.LogCaptureFixture) -> None:
     async with serving_raw(http_port=0) as server:
-        reader, writer = await asyncio.open_connection("127.0.0.1", cast("HttpServer", server.http).port)
+        reader, writer = await asyncio.open_connection("127.0.0.1", port_of(server))
         writer.write(b"\0\r\n\r\n")
         assert b"400" in await reader.readline()
         writer.close()
@@ -99,7 +84,7 @@ async def test_metrics_contain_the_number_of_requests() -> None:
     async with serving_raw(http_port=0) as server, connected(server) as client:
         client.send(API_VERSIONS)
         await client.response()
-        status, body = await get(server, "/metrics")
+        status, body = await response_to(server, "/metrics")
         assert status == 200
         assert b'redbroker_requests_total{api="ApiVersions",error="NONE"} 1' in body
         assert b"redbroker_connections 1" in body
@@ -113,13 +98,7 @@ async def get_https(server: Server, path: str, authority: Authority, own: Certif
     context = ssl.create_default_context(cafile=str(authority.ca))
     if own:
         context.load_cert_chain(own.cert, own.key)
-    port = cast("HttpServer", server.http).port
-    reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
-    writer.write(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
-    with anyio.fail_after(5):
-        answer = await reader.read()
-    writer.close()
-    return int(answer.split()[1])
+    return (await response_to(server, path, tls=context))[0]
 
 
 async def test_a_client_certificate_opens_the_metrics_and_the_probes_need_none(tmp_path: Path) -> None:
@@ -154,7 +133,7 @@ async def test_the_http_port_uses_a_new_certificate_without_a_restart(tmp_path: 
 async def test_the_metrics_contain_the_end_of_the_certificate(tmp_path: Path) -> None:
     own = Authority(tmp_path).issue("worker", "127.0.0.1")
     async with serving_raw(http_port=0, listeners="a=ssl://127.0.0.1:0", tls_cert_file=own.both) as server:
-        _, body = await get(server, "/metrics")
+        _, body = await response_to(server, "/metrics")
         [value] = re.findall(rb"\nredbroker_tls_certificate_expiry_timestamp_seconds (\S+)", body)
         assert float(value) > time.time()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,19 +15,12 @@ from tests.support.certificates import Authority, Certificate
 from tests.support.raw import API_VERSIONS, Client, serving_raw, trusting
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 SHORT = "RULE:CN=([a-z]+),OU=clients,O=RedBroker/$1/U"
 
 
 @pytest.fixture
 def anyio_backend(either_loop: Any) -> Any:
     return either_loop
-
-
-@pytest.fixture
-def authority(tmp_path: Path) -> Authority:
-    return Authority(tmp_path)
 
 
 def settings(authority: Authority, **changes: Any) -> dict[str, Any]:

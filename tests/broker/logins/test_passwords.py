@@ -6,11 +6,8 @@ import asyncio
 import time
 
 import anyio
-import pytest
 
 from redbroker.broker.logins.passwords import FAILURE_S, PasswordChecks
-
-pytestmark = pytest.mark.anyio
 
 
 def wrong() -> bool:

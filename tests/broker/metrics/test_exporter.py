@@ -27,12 +27,11 @@ from redbroker.engine.transactions import maintenance
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.wire.records import Record, build_batch
 from tests.engine.shares.members import GROUP, SETTINGS, Member
+from tests.support.failures import paused
 from tests.support.replication_client import replication_client
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 Samples = dict[str, dict[frozenset[tuple[str, str]], float]]
 ODD = 'odd "group"\n\\'
@@ -196,13 +195,10 @@ async def test_a_scrape_returns_the_last_known_metrics_while_redis_hangs(
         async with workers(own.url, 1, metrics_timeout_ms=500, storage_timeout_ms=storage_timeout_ms) as served:
             await fill(served[0].engine, "orders", 1, 2, ago_s=0)
             assert b"redbroker_redis_up 1" in await served[0].exporter.text()
-            own.stop()
-            try:
+            with paused(own):
                 began = time.perf_counter()
                 text = await served[0].exporter.text()
                 assert time.perf_counter() - began < 2
-            finally:
-                own.cont()
             assert b"redbroker_redis_up 0" in text
             assert b'redbroker_partition_end_offset{topic="orders",partition="0"} 2' in text
             assert re.search(rb"redbroker_redis_node_up\{.*\} (.)", text)[1] == node_up  # type: ignore[index]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from redbroker.broker.server import serving
@@ -15,7 +14,6 @@ from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, copy, put, read_all
 
 
-@pytest.mark.anyio
 async def test_the_metrics_show_copies_reads_and_failures(valkey: Server, tmp_path: Path) -> None:
     settings = Settings.load(
         storage_url=valkey.url, port=0, tier_url=f"file://{tmp_path}", tier_object_bytes=20_000, metrics_age_ms=0

@@ -6,7 +6,7 @@ import asyncio
 import random
 import time
 import uuid
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -21,9 +21,10 @@ from redbroker.engine.log.log import Append
 from redbroker.errors import ErrorCode
 from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
 from redbroker.wire.schema import NULL_UUID
+from tests.support.signs import still_waits
+from tests.support.waiting import until
 from tests.support.worker import a_batch, request_frame, response_of
 
-pytestmark = pytest.mark.anyio
 API = fetch.API
 Wanted, Part = API.request.struct("topics"), API.request.struct("topics.partitions")
 
@@ -97,13 +98,6 @@ def waits(server: Server) -> int:
     return max(connection._learned.repeats for connection in server.connections)
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Return when a condition is true."""
-    async with asyncio.timeout(10):
-        while not condition():  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.001)
-
-
 async def following(server: Server, **fields: Any) -> tuple[Consumer, asyncio.Task[bytes]]:
     """A consumer whose request for offset 2 waits without a task. Before that, the worker subscribes to the log."""
     consumer = Consumer(server, **fields)
@@ -114,7 +108,7 @@ async def following(server: Server, **fields: Any) -> tuple[Consumer, asyncio.Ta
     await append(server.engine)
     await answer
     answer = asyncio.create_task(consumer.fetch(2))
-    await until(lambda: bool(server.broker.following))
+    await until(lambda: server.broker.following)
     return consumer, answer
 
 
@@ -165,10 +159,9 @@ async def test_a_wait_ends_when_there_are_enough_bytes(server: Server) -> None:
     await consumer.fetch(0)
     for end in (2, 4):
         answer = asyncio.create_task(consumer.fetch(end))
-        await asyncio.sleep(0.05)
+        assert await still_waits(answer, server.engine.announcements)
         await append(server.engine)
-        await asyncio.sleep(0.05)
-        assert not answer.done()
+        assert await still_waits(answer, server.engine.announcements)
         await append(server.engine)
         assert len(consumer.result(await answer).records) == 2 * size
     consumer.close()
@@ -194,7 +187,7 @@ async def test_after_another_right_changes_it_waits_without_a_task_again(server:
     await server.engine.security.change(acls={acl: ""})
     await consumer.fetch(2)
     answer = asyncio.create_task(consumer.fetch(2))
-    await until(lambda: bool(server.broker.following))
+    await until(lambda: server.broker.following)
     await answer
     consumer.close()
 
@@ -273,5 +266,5 @@ async def test_an_unexpected_error_closes_the_connection(server: Server, monkeyp
             await append(server.engine)
             await answer
             answer = asyncio.create_task(consumer.fetch(end))
-            await until(lambda: bool(server.broker.following))
+            await until(lambda: server.broker.following)
     consumer.close()

@@ -7,6 +7,7 @@ import random
 import time
 import uuid
 from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -27,7 +28,6 @@ from tests.support.worker import a_batch, only, request_frame, response_of
 if compiled is None:
     pytest.skip("not compiled: no C compiler or no Python headers", allow_module_level=True)
 
-pytestmark = pytest.mark.anyio
 API = produce.API
 Data, Part = API.request.struct("topic_data"), API.request.struct("topic_data.partition_data")
 NAMES = "orders-a", "orders-b"
@@ -88,6 +88,13 @@ class Client:
     def close(self) -> None:
         if self.stream is not None:
             self.stream[1].close()
+
+
+@pytest.fixture
+async def client(server: Server) -> AsyncIterator[Client]:
+    """A producer for the first topic."""
+    with closing(Client(server, NAMES[0])) as client:
+        yield client
 
 
 def requests(dice: random.Random) -> Iterator[tuple[bytes | None, int, int]]:
@@ -152,8 +159,7 @@ async def test_several_requests_at_once_get_the_same_responses(server: Server) -
         each.close()
 
 
-async def test_other_requests_between_them_keep_their_order(server: Server) -> None:
-    client = Client(server, NAMES[0])
+async def test_other_requests_between_them_keep_their_order(client: Client, server: Server) -> None:
     wanted = metadata.API.request.struct("topics")(name=NAMES[0])
     data = [Data(NAMES[0], NULL_UUID, [Part(0, a_batch(b"v"))])]
     frames, dice = [], random.Random(1)
@@ -165,22 +171,20 @@ async def test_other_requests_between_them_keep_their_order(server: Server) -> N
     answers = [answer for at in range(0, 300, 20) for answer in await client.send(*frames[at : at + 20])]
     assert [int.from_bytes(answer[:4], "big") for answer in answers] == list(range(300))
     offsets = [
-        only(response_of(API, 9, answer[4:]), "responses", "partition_responses").base_offset
+        result_of(answer).base_offset
         for frame, answer in zip(frames, answers, strict=True) if frame[1] == API.key
     ]  # fmt: skip
     assert offsets == list(range(len(offsets)))
     assert max(connection._learned.repeats for connection in server.connections) > 20
-    client.close()
 
 
-async def test_a_topic_that_is_created_again_gets_the_next_batches(server: Server) -> None:
-    client, topics = Client(server, NAMES[0]), server.engine.topics
+async def test_a_topic_that_is_created_again_gets_the_next_batches(client: Client, server: Server) -> None:
+    topics = server.engine.topics
     for number in range(3):
         await client.produce(number, 9, a_batch(b"old"))
     await topics.delete(NAMES[0])
     await topics.create(NAMES[0], 2, {})
     assert await client.produce(4, 9, a_batch(b"new")) == await Client(server, NAMES[1]).produce(4, 9, a_batch(b"new"))
-    client.close()
 
 
 def result_of(answer: bytes) -> Any:
@@ -196,17 +200,17 @@ async def deny(server: Server) -> None:
     await server.engine.security.change(acls={acl: ""})
 
 
-async def test_a_rejected_request_is_rejected_again(server: Server) -> None:
+async def test_a_rejected_request_is_rejected_again(client: Client, server: Server) -> None:
     await deny(server)
-    client = Client(server, NAMES[0])
     for number in range(3):
         [answer] = await client.send(client.frame(number, {0: a_batch(b"v")}))
         assert result_of(answer).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
-    client.close()
 
 
-async def test_a_right_that_is_lost_during_the_append_is_not_remembered(server: Server, monkeypatch: Any) -> None:
-    log, client = server.engine.log, Client(server, NAMES[0])
+async def test_a_right_that_is_lost_during_the_append_is_not_remembered(
+    client: Client, server: Server, monkeypatch: Any
+) -> None:
+    log = server.engine.log
     submit = log.submit
 
     def denied_meanwhile(*args: Any, **options: Any) -> Any:
@@ -225,11 +229,9 @@ async def test_a_right_that_is_lost_during_the_append_is_not_remembered(server: 
     monkeypatch.undo()
     [answer] = await client.send(client.frame(2, {0: a_batch(b"v")}))
     assert result_of(answer).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
-    client.close()
 
 
-async def test_a_request_waits_for_others_that_have_not_begun(server: Server) -> None:
-    client = Client(server, NAMES[0])
+async def test_a_request_waits_for_others_that_have_not_begun(client: Client, server: Server) -> None:
     await client.send(client.frame(0, {0: a_batch(b"first")}))
     [connection] = server.connections
     frames = [client.frame(1, {0: a_batch(b"a"), 1: a_batch(b"a")}), client.frame(2, {0: a_batch(b"b")})]
@@ -240,11 +242,9 @@ async def test_a_request_waits_for_others_that_have_not_begun(server: Server) ->
     reader, _ = client.stream
     answers = [await reader.readexactly(int.from_bytes(await reader.readexactly(4), "big")) for _ in frames]
     assert result_of(answers[1]).base_offset == 2
-    client.close()
 
 
-async def test_a_malformed_size_costs_no_time(server: Server) -> None:
-    client = Client(server, NAMES[0])
+async def test_a_malformed_size_costs_no_time(client: Client, server: Server) -> None:
     frame = client.frame(0, {0: a_batch(b"v")})
     await client.send(frame)
     [connection] = server.connections
@@ -252,36 +252,30 @@ async def test_a_malformed_size_costs_no_time(server: Server) -> None:
     began_s = time.perf_counter()
     assert repeated.read([frame[: 8 + len(repeated.around)] + b"\xff" * 200_000]) is None
     assert time.perf_counter() - began_s < 0.1
-    client.close()
 
 
-async def test_a_connection_remembers_no_large_requests(server: Server) -> None:
-    client = Client(server, NAMES[0])
+async def test_a_connection_remembers_no_large_requests(client: Client, server: Server) -> None:
     frame = client.frame(0, {0: a_batch(b"v")})
     name_end = 8 + 2 + int.from_bytes(frame[8:10], "big")
     tagged = b"\1\x7f" + to_uvarint(100_000) + bytes(100_000)  # one unknown field in the header
     await client.send(frame[:name_end] + tagged + frame[name_end + 1 :])
     [connection] = server.connections
     assert not connection._learned.produces
-    client.close()
 
 
-async def test_an_unexpected_error_closes_the_connection(server: Server, monkeypatch: Any) -> None:
-    client = Client(server, NAMES[0])
+async def test_an_unexpected_error_closes_the_connection(client: Client, monkeypatch: Any) -> None:
     await client.send(client.frame(0, {0: a_batch(b"v")}))
     monkeypatch.setattr(RepeatedProduce, "response", None)
     monkeypatch.setattr(asyncio.get_running_loop(), "call_exception_handler", lambda context: None)
     with pytest.raises(asyncio.IncompleteReadError):
         await client.send(client.frame(1, {0: a_batch(b"v")}))
-    client.close()
 
 
-async def test_a_worker_that_stops_refuses_repeated_requests_too(server: Server) -> None:
+async def test_a_worker_that_stops_refuses_repeated_requests_too(client: Client, server: Server) -> None:
     """The producer sends the first refused batch to another worker. No later one may be in the log before it."""
-    client, codes = Client(server, NAMES[0]), []
+    codes = []
     for number in range(6):
         server.broker.leaving = number >= 3
         [answer] = await client.send(client.frame(number, {0: a_batch(b"v")}))
-        codes.append(only(response_of(API, 9, answer[4:]), "responses", "partition_responses").error_code)
+        codes.append(result_of(answer).error_code)
     assert codes == [ErrorCode.NONE] * 3 + [ErrorCode.NOT_LEADER_OR_FOLLOWER] * 3
-    client.close()

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import anyio
 import anyio.lowlevel
-import pytest
 
 from redbroker.broker.requests.admin import PARALLEL_MAX, for_each, repeated, short_message
 from redbroker.errors import ErrorCode, KafkaError
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_results_are_in_the_order_of_the_items() -> None:

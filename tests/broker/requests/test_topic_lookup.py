@@ -13,8 +13,6 @@ from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.cluster.topic import Topic
 from redbroker.errors import ErrorCode, KafkaError
 
-pytestmark = pytest.mark.anyio
-
 
 class Topics:
     """A cache that does not contain the latest topics."""

@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from redbroker.broker.api import produce
 from tests.support.requests import error_codes
 from tests.support.worker import DirectWorker, a_batch
-
-pytestmark = pytest.mark.anyio
 
 Topic = produce.API.request.struct("topic_data")
 Part = produce.API.request.struct("topic_data.partition_data")

@@ -8,8 +8,6 @@ import pytest
 
 from redbroker.broker.state.append_order import AppendOrder
 
-pytestmark = pytest.mark.anyio
-
 
 async def test_requests_append_in_the_order_of_their_places() -> None:
     order, appended = AppendOrder(), list[int]()

@@ -3,41 +3,20 @@
 from __future__ import annotations
 
 import time
-import uuid
-from collections.abc import AsyncIterator
 from typing import Any
 
 import anyio
-import pytest
 from anyio import to_thread
 
 from redbroker.broker.api import describe_configs, describe_topic_partitions, metadata, produce
 from redbroker.broker.requests.config_resources import ConfigResourceType
 from redbroker.broker.state.copies import COPY_IDS
-from redbroker.config import Settings
-from redbroker.engine import Engine
 from redbroker.errors import ErrorCode
 from tests.support.quorum import Quorum
 from tests.support.servers import Server
 from tests.support.worker import DirectWorker, a_batch, only
 
-pytestmark = pytest.mark.anyio
-
 TIMEOUT_S = 10
-
-
-@pytest.fixture
-async def voted(quorum: Quorum) -> AsyncIterator[DirectWorker]:
-    """A registered worker that finds its masters by the voters."""
-    settings = Settings(
-        storage_url=quorum.url,
-        key_prefix=f"t{uuid.uuid4().hex[:12]}",
-        metadata_refresh_ms=200,
-        storage_retry_ms=10_000,
-    )
-    async with Engine.open(settings) as engine:
-        await engine.workers.register("127.0.0.1", 19_092)
-        yield DirectWorker(engine, settings)
 
 
 async def replicas(worker: DirectWorker) -> tuple[list[int], list[int]]:

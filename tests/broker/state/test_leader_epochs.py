@@ -15,8 +15,6 @@ from redbroker.broker.state.leader_epochs import UNKNOWN, LeaderEpochs, check_le
 from redbroker.engine.cluster.topic import Topic
 from redbroker.errors import ErrorCode, KafkaError
 
-pytestmark = pytest.mark.anyio
-
 
 class Log:
     """A log with two masters, which returns the leader epochs in `epochs`.

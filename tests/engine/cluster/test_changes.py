@@ -26,6 +26,7 @@ from redbroker.engine.scripts import Script
 from redbroker.errors import ErrorCode, KafkaError
 from tests.cli.test_output import commands
 from tests.support.command import command
+from tests.support.failures import configured
 from tests.support.notes import noted
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
@@ -178,12 +179,9 @@ def test_notes_that_a_killed_worker_has_taken_are_not_lost(valkey: Server, monke
 def test_a_full_redis_accepts_what_ends_this(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
     assert command("topic", "create", "orders").code == 0
-    valkey.command("CONFIG", "SET", "maxmemory", "1")
-    try:
+    with configured(valkey, "maxmemory", "1"):
         for line in ("quota set --user bob --produce 1", "config --set log.retention.ms=1h"):
             result = command(*line.split())
             assert result.code == 0, result.err
         assert command("group", "seek", "billing", "--topic", "orders", "--to", "start", "--yes").code == 1
-    finally:
-        valkey.command("CONFIG", "SET", "maxmemory", "0")
     assert noted(valkey)[1:] == ["change configs log.retention.ms=3600000 "]

@@ -45,7 +45,6 @@ async def topic(client: LoginClient, name: str) -> int:
     return int(response.topics[0].error_code)
 
 
-@pytest.mark.anyio
 @pytest.mark.parametrize("create", [group, transactional_id, topic])
 async def test_a_user_who_creates_too_much_does_not_stop_the_others(
     valkey: Any, create: Create, caplog: pytest.LogCaptureFixture
@@ -76,7 +75,6 @@ async def test_a_user_who_creates_too_much_does_not_stop_the_others(
             )
 
 
-@pytest.mark.anyio
 async def test_a_user_who_creates_many_at_once_leaves_a_reserve_too(valkey: Any) -> None:
     async with login_required(valkey.url, acls=False, topics_max=MOST) as server, login_client(server) as client:
         await client.plain()
@@ -90,7 +88,6 @@ async def test_a_user_who_creates_many_at_once_leaves_a_reserve_too(valkey: Any)
             assert [each.error_code for each in response.topics].count(0) == 6
 
 
-@pytest.mark.anyio
 async def test_deleted_entries_do_not_count(valkey: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker of an older version deletes a group, but does not know its creator."""
     monkeypatch.setattr(creators, "COUNT_S", 0.0)

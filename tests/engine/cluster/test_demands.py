@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import math
-from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine.cluster import demands
 from redbroker.engine.cluster.demands import exchange_demands
 from redbroker.engine.keys import MetaKeys
@@ -15,19 +13,16 @@ from redbroker.engine.redis.storage import RedisStorage
 from tests.support.waiting import until
 
 
-@pytest.mark.anyio
-async def test_each_worker_receives_the_demands_of_the_others(valkey: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_worker_receives_the_demands_of_the_others(
+    storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(demands, "EXPIRATION_MS", 300)
     keys = MetaKeys("rb")
-    storage = await RedisStorage.open(Settings(storage_url=valkey.unix_url))
-    try:
-        assert await exchange_demands(storage, keys, 0, {"a": math.inf, "b": 5.5}) == []
-        assert await exchange_demands(storage, keys, 1, {"a": 7.0}) == [{"a": math.inf, "b": 5.5}]
-        assert await exchange_demands(storage, keys, 0, {}) == [{"a": 7.0}]
+    assert await exchange_demands(storage, keys, 0, {"a": math.inf, "b": 5.5}) == []
+    assert await exchange_demands(storage, keys, 1, {"a": 7.0}) == [{"a": math.inf, "b": 5.5}]
+    assert await exchange_demands(storage, keys, 0, {}) == [{"a": 7.0}]
 
-        async def stopped_workers_need_nothing() -> bool:
-            return await exchange_demands(storage, keys, 0, {}) == []
+    async def stopped_workers_need_nothing() -> bool:
+        return await exchange_demands(storage, keys, 0, {}) == []
 
-        await until(stopped_workers_need_nothing)
-    finally:
-        await storage.close()
+    await until(stopped_workers_need_nothing)

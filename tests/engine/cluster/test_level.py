@@ -17,6 +17,7 @@ from redbroker.engine.keys import MetaKeys
 from redbroker.engine.scripts import script
 from redbroker.errors import ErrorCode
 from tests.support.command import command
+from tests.support.errors import raises_code
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
 
@@ -52,9 +53,8 @@ def test_a_process_that_is_too_old_for_the_data_does_not_start(valkey: Any) -> N
         assert worker.process.wait(10) == 1
     finally:
         worker.stop()
-    with pytest.raises(KafkaError, match=SENTENCE) as raised:
+    with raises_code(ErrorCode.UNSUPPORTED_VERSION, match=SENTENCE):
         anyio.run(start_app)
-    assert raised.value.code is ErrorCode.UNSUPPORTED_VERSION
 
 
 @pytest.mark.parametrize("words", ["claim --yes", "recover --cluster other --yes"])
@@ -68,7 +68,6 @@ def test_commands_that_open_no_engine_check_the_level_too(
     assert valkey.command("KEYS", "*") == [KEYS.needs]
 
 
-@pytest.mark.anyio
 async def test_a_running_process_that_becomes_too_old_logs_it_once_and_changes_nothing(
     valkey: Any, caplog: Any
 ) -> None:
@@ -90,7 +89,6 @@ async def test_a_running_process_that_becomes_too_old_logs_it_once_and_changes_n
         assert caplog.text.count("The topics could not be reloaded") == 2
 
 
-@pytest.mark.anyio
 async def test_the_level_grows_only_when_all_workers_can_open_the_data(valkey: Any) -> None:
     async with Engine.open(Settings(storage_url=valkey.url)) as engine:
         workers, storage = engine.workers, engine.storage
@@ -106,7 +104,6 @@ async def test_the_level_grows_only_when_all_workers_can_open_the_data(valkey: A
     assert valkey.command("GET", KEYS.needs) == b"%d 9.8" % (LEVEL + 1)
 
 
-@pytest.mark.anyio
 @pytest.mark.parametrize("needs", [b"7", b"", b"v7 9.8"])
 async def test_a_level_in_an_unknown_form_is_a_later_one_and_is_not_lowered(valkey: Any, needs: bytes) -> None:
     async with Engine.open(Settings(storage_url=valkey.url)) as engine:
@@ -118,7 +115,6 @@ async def test_a_level_in_an_unknown_form_is_a_later_one_and_is_not_lowered(valk
     assert valkey.command("GET", KEYS.needs) == needs
 
 
-@pytest.mark.anyio
 async def test_a_failover_cannot_lose_the_level_unnoticed(valkey: Any) -> None:
     """Otherwise, older processes could start and misread the data."""
     async with Engine.open(Settings(storage_url=valkey.url, replicas=1, storage_timeout_ms=200)) as engine:

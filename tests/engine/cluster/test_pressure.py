@@ -18,9 +18,9 @@ from redbroker.engine.slots import key_slot
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import Record, build_batch
 from tests.support.clusters import a_cluster
+from tests.support.errors import code_of
+from tests.support.failures import paused
 from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
 
 LIMIT = 24_000_000
 
@@ -60,8 +60,7 @@ async def test_producers_are_slowed_down_then_rejected_until_retention_frees_mem
             break
         await engine.pressure.check()
         pauses.append(engine.log.throttle_ms(topic, 0))
-    assert isinstance(result, KafkaError)
-    assert result.code is ErrorCode.KAFKA_STORAGE_ERROR
+    assert code_of(result) is ErrorCode.KAFKA_STORAGE_ERROR
     assert result.retriable
     assert "memory.refuse.share" in result.message
     slowed = [pause for pause in pauses if pause]
@@ -136,8 +135,7 @@ async def test_an_unreachable_master_keeps_its_level_and_does_not_delay_the_othe
             await pressure.check()
             assert pressure.levels == {hanging.address: 2}
             other.command("CONFIG", "SET", "maxmemory", 1_000)
-            hanging.stop()
-            try:
+            with paused(hanging):
                 began_s = time.monotonic()
                 await pressure.check()
                 assert time.monotonic() - began_s < 0.5
@@ -145,5 +143,3 @@ async def test_an_unreachable_master_keeps_its_level_and_does_not_delay_the_othe
                 other.command("CONFIG", "SET", "maxmemory", 0)
                 await pressure.check()
                 assert pressure.levels == {hanging.address: 2}
-            finally:
-                hanging.cont()

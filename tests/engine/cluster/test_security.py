@@ -12,10 +12,9 @@ import pytest
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.cluster import security
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode
+from tests.support.errors import raises_code
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture
@@ -41,9 +40,8 @@ async def test_a_change_over_the_limit_changes_nothing(settings: Settings, monke
     monkeypatch.setattr(security, "ENTRIES_MAX", 2)
     async with Engine.open(settings) as engine:
         await engine.security.change(acls={"a": "", "b": ""})
-        with pytest.raises(KafkaError) as caught:
+        with raises_code(ErrorCode.POLICY_VIOLATION):
             await engine.security.change(acls={"c": ""}, users={"1:alice": "x"})
-        assert caught.value.code is ErrorCode.POLICY_VIOLATION
         await engine.security.change(acls={"a": ""})
         assert (set(engine.security.acls), engine.security.users) == ({"a", "b"}, {})
 

@@ -14,20 +14,15 @@ from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append, Read
 from redbroker.errors import KafkaError
 from redbroker.wire.records import Record, build_batch
+from tests.support.engines import either_engine
 from tests.support.log_transactions import LogWriter, read_committed
 from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture(params=["memory", "valkey"])
 async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
-    if request.param == "memory":
-        async with Engine.in_memory(Settings(), lambda: 0) as engine:
-            yield engine
-    else:
-        async with Engine.open(Settings(storage_url=request.getfixturevalue("valkey").url)) as engine:
-            yield engine
+    async with either_engine(request, lambda: 0) as engine:
+        yield engine
 
 
 async def plain(engine: Engine, topic: Topic, records: int) -> None:

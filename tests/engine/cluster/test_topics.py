@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import uuid
-from collections.abc import AsyncIterator
 from itertools import chain
 from typing import Any
 
@@ -24,6 +23,9 @@ from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.scripts import script
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.kafka_configs.tables import TOPIC_CONFIGS
+from tests.support.background import running
+from tests.support.errors import code_of, error_of, raises_code
+from tests.support.waiting import until
 
 KEYS = MetaKeys("rb")
 
@@ -48,24 +50,13 @@ class Opened:
 
 
 @pytest.fixture
-async def storage(valkey: Any) -> AsyncIterator[RedisStorage]:
-    storage = await RedisStorage.open(Settings(storage_url=valkey.unix_url))
-    yield storage
-    await storage.close()
-
-
-@pytest.fixture
 def log() -> Opened:
     return Opened()
 
 
-def worker(storage: RedisStorage, log: Opened, **settings: Any) -> Topics:
+def worker(storage: RedisStorage, log: Opened, *tier_problem: Any, **options: Any) -> Topics:
     """The topics of one process."""
-    return topics_with(storage, log, Settings(**settings))
-
-
-def topics_with(storage: RedisStorage, log: Opened, settings: Settings, *tier_problem: Any) -> Topics:
-    """The same for a `Settings` object."""
+    settings = Settings(**options)
     durability, changes = Durability(settings, 0), Changes(storage, KEYS, settings)
     return Topics(storage, KEYS, settings, durability, changes, log.open, log.drop, *tier_problem)
 
@@ -75,16 +66,9 @@ def topics(storage: RedisStorage, log: Opened) -> Topics:
     return worker(storage, log)
 
 
-async def code_of(awaitable: Any) -> ErrorCode:
-    with pytest.raises(KafkaError) as raised:
-        await awaitable
-    return raised.value.code
-
-
 # --- create ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.anyio
 async def test_other_processes_see_a_new_topic_after_a_reload(storage, topics, log):
     topic = await topics.create("orders", 3, {"retention.ms": "1000", "cleanup.policy": "compact"})
     assert (topic.name, topic.partitions, topic.configs["retention.ms"]) == ("orders", 3, "1000")
@@ -99,16 +83,14 @@ async def test_other_processes_see_a_new_topic_after_a_reload(storage, topics, l
     assert dict(other.all()) == {"orders": topic}
 
 
-@pytest.mark.anyio
 async def test_min_insync_replicas_cannot_exceed_the_number_of_copies(storage, topics, log):
     two = {"min.insync.replicas": "2"}
-    with pytest.raises(KafkaError, match=r"min\.insync\.replicas = 2 is too high: Redis has only 1 copy") as raised:
+    with raises_code(ErrorCode.INVALID_CONFIG, match=r"min\.insync\.replicas = 2 is too high: Redis has only 1 copy"):
         await topics.create("orders", configs=two)
-    assert raised.value.code is ErrorCode.INVALID_CONFIG
     assert not topics.all()
     await topics.create("orders")
-    assert await code_of(topics.configure("orders", two)) is ErrorCode.INVALID_CONFIG
-    assert await code_of(topics.configs.change_broker(two)) is ErrorCode.INVALID_CONFIG
+    assert await error_of(topics.configure("orders", two)) is ErrorCode.INVALID_CONFIG
+    assert await error_of(topics.configs.change_broker(two)) is ErrorCode.INVALID_CONFIG
     before = worker(storage, log, replicas=1, min_insync_replicas=1)  # when there was a replica
     await before.create("older", configs=two)
     await topics.reload()
@@ -116,7 +98,6 @@ async def test_min_insync_replicas_cannot_exceed_the_number_of_copies(storage, t
     assert changed.retention_ms == 5
 
 
-@pytest.mark.anyio
 async def test_a_topic_has_its_configs_then_broker_configs_then_settings(storage, log):
     topics = worker(storage, log, message_bytes_max=2_000)
     plain = await topics.create("plain")
@@ -137,42 +118,18 @@ async def test_a_topic_has_its_configs_then_broker_configs_then_settings(storage
     assert topics.configs.broker == {}
 
 
-@pytest.mark.anyio
 async def test_only_one_of_many_simultaneous_creations_succeeds(storage, log):
-    workers = [worker(storage, log) for _ in range(10)]
-    created: list[Topic] = []
-    rejected: list[ErrorCode] = []
-
-    async def create(topics: Topics) -> None:
-        try:
-            created.append(await topics.create("orders"))
-        except KafkaError as error:
-            rejected.append(error.code)
-
-    async with anyio.create_task_group() as group:
-        for each in workers:
-            group.start_soon(create, each)
-    assert len(created) == 1
-    assert rejected == [ErrorCode.TOPIC_ALREADY_EXISTS] * 9
+    creations = [worker(storage, log).create("orders") for _ in range(10)]
+    results = await asyncio.gather(*creations, return_exceptions=True)
+    assert [code_of(each) for each in results if not isinstance(each, Topic)] == [ErrorCode.TOPIC_ALREADY_EXISTS] * 9
 
 
-@pytest.mark.anyio
 async def test_simultaneous_calls_of_ensure_return_the_same_topic(storage, log):
-    workers = [worker(storage, log) for _ in range(10)]
-    got: list[Topic] = []
-
-    async def ensure(topics: Topics) -> None:
-        got.append(await topics.ensure("orders"))
-
-    async with anyio.create_task_group() as group:
-        for each in workers:
-            group.start_soon(ensure, each)
-    assert len(got) == 10
+    got = await asyncio.gather(*(worker(storage, log).ensure("orders") for _ in range(10)))
     assert len({topic.id for topic in got}) == 1
     assert len(log.opened) == 1
 
 
-@pytest.mark.anyio
 async def test_a_lost_topic_is_created_again_as_before(topics, valkey):
     first = await topics.ensure("orders", 3, {"retention.ms": 1000})
     valkey.flush()
@@ -183,7 +140,6 @@ async def test_a_lost_topic_is_created_again_as_before(topics, valkey):
     assert again.id != first.id
 
 
-@pytest.mark.anyio
 async def test_a_creation_that_is_sent_twice_succeeds_once(topics, storage):
     sent = ("orders", uuid.uuid4().hex, 1, b"{}", 10)
     keys = (KEYS.topics, KEYS.versions, KEYS.changes)
@@ -191,7 +147,6 @@ async def test_a_creation_that_is_sent_twice_succeeds_once(topics, storage):
     assert await storage.run(script("create_topic"), keys, sent) == first
 
 
-@pytest.mark.anyio
 async def test_a_change_that_is_sent_twice_writes_again_for_wait(topics, storage, valkey):
     topic = await topics.create("orders", 3)
     stored = await storage.call(KEYS.topics, "HGET", KEYS.topics, "orders")
@@ -206,7 +161,6 @@ async def test_a_change_that_is_sent_twice_writes_again_for_wait(topics, storage
     assert await storage.call(KEYS.topics, "HGET", KEYS.topics, "orders") == stored
 
 
-@pytest.mark.anyio
 async def test_a_deletion_that_is_sent_twice_writes_again_for_wait(topics, storage, valkey):
     topic = await topics.create("orders", 3)
     named = (KEYS.topics, KEYS.deleted, KEYS.versions, KEYS.changes, KEYS.tier, KEYS.waste)
@@ -218,14 +172,12 @@ async def test_a_deletion_that_is_sent_twice_writes_again_for_wait(topics, stora
     assert await storage.call(KEYS.deleted, "HKEYS", KEYS.deleted) == [topic.hex]
 
 
-@pytest.mark.anyio
 async def test_a_topic_is_created_while_a_master_is_unreachable(topics, log, caplog):
     log.unreachable = True
     assert (await topics.create("orders")).name == "orders"
     assert "Some of its partitions will be opened later" in caplog.text
 
 
-@pytest.mark.anyio
 @pytest.mark.parametrize(
     ("name", "partitions", "configs", "code"),
     [
@@ -244,35 +196,31 @@ async def test_invalid_topics_are_rejected_with_kafkas_code(
 ):
     topics = worker(storage, log, partitions_max=10)
     await topics.create("old.one")
-    assert await code_of(topics.create(name, partitions, configs, validate_only=validate_only)) is code
+    assert await error_of(topics.create(name, partitions, configs, validate_only=validate_only)) is code
     assert list(topics.all()) == ["old.one"]
 
 
-@pytest.mark.anyio
 @pytest.mark.parametrize(
     ("name", "other"),
     [("a.b_c", "a_b.c"), ("._", "_."), ("..a", "__a"), ("a_", "a."), ("a.b.c.d.e.f.g.h", "a_b.c.d_e.f.g.h")],
 )
 async def test_names_that_differ_only_in_dots_and_underscores_collide(topics, name, other):
     await topics.create(name)
-    with pytest.raises(KafkaError, match=re.escape(f"collides with existing topic {name}")) as raised:
+    with raises_code(ErrorCode.INVALID_TOPIC_EXCEPTION, match=re.escape(f"collides with existing topic {name}")):
         await topics.create(other)
-    assert raised.value.code is ErrorCode.INVALID_TOPIC_EXCEPTION
-    assert await code_of(topics.create(name)) is ErrorCode.TOPIC_ALREADY_EXISTS
+    assert await error_of(topics.create(name)) is ErrorCode.TOPIC_ALREADY_EXISTS
     await topics.create(other.replace("a", "x") + "1")
 
 
-@pytest.mark.anyio
 async def test_topics_that_exceed_topics_max_are_rejected(storage, log):
     topics = worker(storage, log, topics_max=2)
     await topics.create("a")
     await topics.create("b")
-    assert await code_of(topics.create("c", validate_only=True)) is ErrorCode.POLICY_VIOLATION
-    assert await code_of(topics.ensure("c")) is ErrorCode.POLICY_VIOLATION
+    assert await error_of(topics.create("c", validate_only=True)) is ErrorCode.POLICY_VIOLATION
+    assert await error_of(topics.ensure("c")) is ErrorCode.POLICY_VIOLATION
     assert (await topics.ensure("b")).name == "b"
 
 
-@pytest.mark.anyio
 async def test_a_validated_creation_changes_nothing(topics, storage, log):
     assert (await topics.create("orders", 2, validate_only=True)).partitions == 2
     assert topics.get("orders") is None
@@ -283,7 +231,6 @@ async def test_a_validated_creation_changes_nothing(topics, storage, log):
 # --- delete ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.anyio
 async def test_a_topic_that_is_created_again_has_a_new_id_and_time(topics, storage, log):
     first = await topics.create("orders")
     await topics.delete("orders")
@@ -298,36 +245,26 @@ async def test_a_topic_that_is_created_again_has_a_new_id_and_time(topics, stora
     assert not await topics.exists(first)
 
 
-@pytest.mark.anyio
 async def test_the_deletion_of_an_unknown_topic_is_rejected(topics):
-    assert await code_of(topics.delete("orders")) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    assert await error_of(topics.delete("orders")) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
-@pytest.mark.anyio
 async def test_simultaneous_deletions_raise_only_unknown_topic(storage, topics, log):
     created = await topics.create("orders")
-
-    async def delete(topics: Topics) -> None:
-        try:
-            await topics.delete("orders")
-        except KafkaError as late:
-            assert late.code is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-
-    async with anyio.create_task_group() as group:
-        for _ in range(5):
-            group.start_soon(delete, worker(storage, log))
+    results = await asyncio.gather(*(worker(storage, log).delete("orders") for _ in range(5)), return_exceptions=True)
+    assert {code_of(each) for each in results if isinstance(each, BaseException)} <= {
+        ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    }
     await topics.reload()
     assert topics.get("orders") is None
     assert set(log.dropped) == {created}
 
 
-@pytest.mark.anyio
 async def test_a_lost_list_of_topics_is_logged_once_by_running_workers(storage, topics, caplog, monkeypatch):
     monkeypatch.setattr("redbroker.engine.cluster.topics.RELOAD_GAP_S", 0.001)
     await topics.create("orders")
     await storage.call(KEYS.topics, "DEL", KEYS.topics)
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(topics.run)
+    async with running(topics.run):
         with anyio.fail_after(10):
             while "lost the list of topics" not in caplog.text:
                 topics.changed()
@@ -335,14 +272,12 @@ async def test_a_lost_list_of_topics_is_logged_once_by_running_workers(storage, 
         for _ in range(5):
             topics.changed()
             await anyio.sleep(0.01)
-        tasks.cancel_scope.cancel()
     errors = [record for record in caplog.records if record.levelname == "ERROR"]
     assert [record.getMessage().partition(" (evicted")[0] for record in errors] == [
         "The topics could not be reloaded: Redis has lost the list of topics"
     ]
 
 
-@pytest.mark.anyio
 async def test_another_worker_finishes_an_abandoned_deletion(storage, topics, log, monkeypatch, caplog):
     created = await topics.create("orders", 3)
     log.unreachable = True
@@ -351,21 +286,14 @@ async def test_another_worker_finishes_an_abandoned_deletion(storage, topics, lo
     log.unreachable = False
     other = worker(storage, log, metadata_refresh_ms=100)
     monkeypatch.setattr(deletions, "ABANDONED_S", 0.0)
-    async with anyio.create_task_group() as group:
-        group.start_soon(other.run)
-        with anyio.fail_after(5):
-            while True:
-                if log.dropped:
-                    break
-                await anyio.sleep(0.01)
-        group.cancel_scope.cancel()
+    async with running(other.run):
+        await until(lambda: log.dropped, 5)
     assert [(topic.id, topic.partitions, topic.created_ms) for topic in log.dropped] == [
         (created.id, 3, created.created_ms)
     ]
     assert await storage.call(KEYS.deleted, "HLEN", KEYS.deleted) == 0
 
 
-@pytest.mark.anyio
 async def test_two_workers_can_finish_the_same_deletion(storage, topics, log, monkeypatch):
     await topics.create("orders")
     log.unreachable = True
@@ -388,7 +316,6 @@ async def test_two_workers_can_finish_the_same_deletion(storage, topics, log, mo
 # --- change ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.anyio
 async def test_partitions_can_be_added_but_not_removed(topics, log):
     before = await topics.create("orders", 2)
     assert (await topics.grow("orders", 5, validate_only=True)).partitions == 5
@@ -397,12 +324,11 @@ async def test_partitions_can_be_added_but_not_removed(topics, log):
     assert (after.id, after.partitions) == (before.id, 5)
     assert log.opened[-1] == ("orders", range(2, 5))
     for count in (5, 4, 0):
-        assert await code_of(topics.grow("orders", count)) is ErrorCode.INVALID_PARTITIONS
-    assert await code_of(topics.grow("orders", 10_001)) is ErrorCode.POLICY_VIOLATION
-    assert await code_of(topics.grow("unknown", 2)) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        assert await error_of(topics.grow("orders", count)) is ErrorCode.INVALID_PARTITIONS
+    assert await error_of(topics.grow("orders", 10_001)) is ErrorCode.POLICY_VIOLATION
+    assert await error_of(topics.grow("unknown", 2)) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
-@pytest.mark.anyio
 async def test_configs_are_set_unset_and_replaced(topics):
     await topics.create("orders", configs={"retention.ms": "1", "segment.ms": "2"})
     changed = await topics.configure("orders", {"retention.bytes": "3"}, ["segment.ms", "not.a.config"])
@@ -410,12 +336,11 @@ async def test_configs_are_set_unset_and_replaced(topics):
     assert (changed.retention_ms, changed.retention_bytes) == (1, 3)
     replaced = await topics.configure("orders", {"retention.ms": "9"}, TOPIC_CONFIGS)
     assert replaced.configs == {"retention.ms": "9"}
-    assert await code_of(topics.configure("orders", {"retention.ms": "x"})) is ErrorCode.INVALID_CONFIG
+    assert await error_of(topics.configure("orders", {"retention.ms": "x"})) is ErrorCode.INVALID_CONFIG
     await topics.configure("orders", {"retention.ms": "7"}, validate_only=True)
     assert topics.get("orders") is replaced
 
 
-@pytest.mark.anyio
 async def test_changes_keep_what_a_later_version_has_stored(storage, topics):
     """Its fields, its configs, and its values of known configs."""
     await topics.create("orders", 2, {"retention.ms": "5"})
@@ -433,7 +358,6 @@ async def test_changes_keep_what_a_later_version_has_stored(storage, topics):
     assert after["configs"] == {"retention.ms": "7", "compression.type": "brotli"}
 
 
-@pytest.mark.anyio
 async def test_values_that_only_a_later_version_knows_delete_nothing(storage, topics, log):
     await topics.create("own", 1)
     await topics.create("default", 1)
@@ -452,7 +376,6 @@ async def test_values_that_only_a_later_version_knows_delete_nothing(storage, to
     assert not (policy.deleting or policy.compacted)
 
 
-@pytest.mark.anyio
 @pytest.mark.parametrize("change", [{"partitions": None}, {"configs": None}, {"id": 5}, {"created_ms": "soon"}])
 async def test_a_topic_with_an_unknown_form_stops_no_other(storage, topics, log, change):
     """It must not seem to be deleted: its committed offsets would be deleted, too."""
@@ -461,9 +384,8 @@ async def test_a_topic_with_an_unknown_form_stops_no_other(storage, topics, log,
     await store(storage, "orders", **change)
     await store(storage, "payments", partitions=3)
     for _ in range(2):
-        with pytest.raises(KafkaError, match="Topic orders has a form that only a later version") as raised:
+        with raises_code(ErrorCode.UNSUPPORTED_VERSION, match="Topic orders has a form that only a later version"):
             await topics.reload()
-        assert raised.value.code is ErrorCode.UNSUPPORTED_VERSION
         assert topics.get("payments").partitions == 3
         assert topics.get("orders").partitions == 2
 
@@ -481,7 +403,6 @@ async def publish(storage):
     await storage.call(KEYS.versions, "HSET", KEYS.versions, "topics", version, "listed", version)
 
 
-@pytest.mark.anyio
 async def test_simultaneous_changes_are_all_stored(storage, topics, log):
     await topics.create("orders", 1)
     names = ["retention.ms", "retention.bytes", "segment.ms", "flush.ms", "max.message.bytes", "delete.retention.ms"]
@@ -495,7 +416,6 @@ async def test_simultaneous_changes_are_all_stored(storage, topics, log):
     assert (dict(topic.configs), topic.partitions) == (dict.fromkeys(names, "77"), 8)
 
 
-@pytest.mark.anyio
 @pytest.mark.parametrize("change", ["create", "grow"])
 async def test_a_change_that_waits_for_replicas_does_not_hide_a_later_one(storage, topics, log, monkeypatch, change):
     other, run_acked = worker(storage, log), storage.run_acked
@@ -515,22 +435,19 @@ async def test_a_change_that_waits_for_replicas_does_not_hide_a_later_one(storag
     assert topics.get("orders").partitions == 5
 
 
-@pytest.mark.anyio
 async def test_broker_configs_are_checked_and_apply_to_other_workers(storage, topics, log):
     await topics.configs.change_broker({"log.retention.ms": "5"})
-    assert await code_of(topics.configs.change_broker({"node.id": "5"})) is ErrorCode.INVALID_REQUEST
+    assert await error_of(topics.configs.change_broker({"node.id": "5"})) is ErrorCode.INVALID_REQUEST
     many = {f"plugin.{number}": "" for number in range(1_000)}
-    assert await code_of(topics.configs.change_broker(many)) is ErrorCode.POLICY_VIOLATION
+    assert await error_of(topics.configs.change_broker(many)) is ErrorCode.POLICY_VIOLATION
     await topics.configs.change_broker({"log.retention.ms": "6"}, validate_only=True)
     other = worker(storage, log)
     await other.reload()
     assert dict(other.configs.broker) == {"log.retention.ms": "5"}
 
 
-@pytest.mark.anyio
 async def test_topics_can_be_changed_while_a_replica_is_missing(storage, log, caplog):
-    settings = Settings(replicas=1, storage_timeout_ms=100)
-    topics = topics_with(storage, log, settings)
+    topics = worker(storage, log, replicas=1, storage_timeout_ms=100)
     await topics.create("orders", 1)
     assert (await topics.grow("orders", 2)).partitions == 2
     await topics.delete("orders")
@@ -541,23 +458,19 @@ async def test_topics_can_be_changed_while_a_replica_is_missing(storage, log, ca
 TIERED = {"remote.storage.enable": "true"}
 
 
-@pytest.mark.anyio
 async def test_without_a_bucket_topics_cannot_become_tiered(storage, topics, log):
     reason = r"The topic cannot be tiered \(remote\.storage\.enable\)\. The cluster has no bucket\. Set tier_url"
     for validate_only in (True, False):
-        with pytest.raises(KafkaError, match=reason) as raised:
+        with raises_code(ErrorCode.INVALID_CONFIG, match=reason):
             await topics.create("orders", configs=TIERED, validate_only=validate_only)
-        assert raised.value.code is ErrorCode.INVALID_CONFIG
     await topics.create("orders")
-    assert await code_of(topics.configure("orders", TIERED)) is ErrorCode.INVALID_CONFIG
+    assert await error_of(topics.configure("orders", TIERED)) is ErrorCode.INVALID_CONFIG
     assert not topics.get("orders").tiered
 
 
-@pytest.mark.anyio
 async def test_a_tiered_topic_can_be_changed_while_no_other_one_can_become_tiered(storage, log):
     problem = None
-    options = Settings()
-    topics = topics_with(storage, log, options, lambda: problem)
+    topics = worker(storage, log, lambda: problem)
     assert (await topics.create("orders", configs=TIERED)).tiered
     problem = "A worker is too old."
     assert (await topics.configure("orders", {"local.retention.ms": "5"})).local_retention_ms == 5
@@ -565,19 +478,16 @@ async def test_a_tiered_topic_can_be_changed_while_no_other_one_can_become_tiere
         await topics.create("more", configs=TIERED)
 
 
-@pytest.mark.anyio
 async def test_broker_configs_cannot_compact_a_tiered_topic(storage, log):
-    options = Settings()
-    topics = topics_with(storage, log, options, lambda: None)
+    topics = worker(storage, log, lambda: None)
     compact = {"log.cleanup.policy": "compact"}
     await topics.create("orders", configs=TIERED)
-    with pytest.raises(KafkaError, match="applies to the tiered topic orders") as raised:
+    with raises_code(ErrorCode.INVALID_REQUEST, match="applies to the tiered topic orders"):
         await topics.configs.change_broker(compact, validate_only=True)
-    assert raised.value.code is ErrorCode.INVALID_REQUEST
     await topics.configure("orders", {"cleanup.policy": "delete"})
     await topics.configs.change_broker(compact)
-    assert await code_of(topics.configure("orders", {}, ["cleanup.policy"])) is ErrorCode.INVALID_CONFIG
-    assert await code_of(topics.create("more", configs=TIERED)) is ErrorCode.INVALID_CONFIG
+    assert await error_of(topics.configure("orders", {}, ["cleanup.policy"])) is ErrorCode.INVALID_CONFIG
+    assert await error_of(topics.create("more", configs=TIERED)) is ErrorCode.INVALID_CONFIG
     await topics.configs.change_broker({}, ["log.cleanup.policy"])
     assert (await topics.create("more", configs=TIERED)).tiered
 
@@ -585,7 +495,6 @@ async def test_broker_configs_cannot_compact_a_tiered_topic(storage, log):
 # --- the cache ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.anyio
 async def test_the_object_of_an_unchanged_topic_stays_the_same(topics):
     orders = await topics.create("orders")
     await topics.create("others")
@@ -593,7 +502,6 @@ async def test_the_object_of_an_unchanged_topic_stays_the_same(topics):
     assert topics.get("orders") is orders
 
 
-@pytest.mark.anyio
 async def test_an_unchanged_version_is_not_read_again(topics, storage):
     await topics.create("orders")
     await topics.reload()
@@ -602,7 +510,6 @@ async def test_an_unchanged_version_is_not_read_again(topics, storage):
     assert topics.get("orders") is not None
 
 
-@pytest.mark.anyio
 async def test_simultaneous_reloads_share_a_call_and_its_error(topics, storage, monkeypatch):
     calls = 0
 
@@ -614,13 +521,12 @@ async def test_simultaneous_reloads_share_a_call_and_its_error(topics, storage, 
 
     with monkeypatch.context() as patch:
         patch.setattr(storage, "run", timing_out)
-        codes = await asyncio.gather(*(code_of(topics.reload()) for _ in range(20)))
+        codes = await asyncio.gather(*(error_of(topics.reload()) for _ in range(20)))
     assert codes == [ErrorCode.REQUEST_TIMED_OUT] * 20
     assert calls <= 2
     await topics.reload()
 
 
-@pytest.mark.anyio
 async def test_topics_that_redis_has_lost_are_removed_and_reported_once(topics, storage, caplog):
     for name in ("orders", "payments"):
         await topics.create(name)
@@ -637,16 +543,14 @@ async def test_topics_that_redis_has_lost_are_removed_and_reported_once(topics, 
     assert topics.losses == 1
 
 
-@pytest.mark.anyio
 async def test_groups_continue_when_an_emptied_redis_has_its_data_again(storage, log, valkey):
-    options = Settings()
-    topics = topics_with(storage, log, options, lambda: None)
+    topics = worker(storage, log, lambda: None)
     await topics.create("orders", 1, {"remote.storage.enable": "true"})
     await topics.reload()
     topics.check_lost()
     valkey.command("SWAPDB", 0, 1)  # as if a restarted server had another folder
-    assert await code_of(topics.reload()) is ErrorCode.KAFKA_STORAGE_ERROR
-    assert await code_of(topics.confirm()) is ErrorCode.COORDINATOR_NOT_AVAILABLE
+    assert await error_of(topics.reload()) is ErrorCode.KAFKA_STORAGE_ERROR
+    assert await error_of(topics.confirm()) is ErrorCode.COORDINATOR_NOT_AVAILABLE
     assert topics.losses == 1
     valkey.command("SWAPDB", 0, 1)
     await topics.reload()
@@ -654,7 +558,6 @@ async def test_groups_continue_when_an_emptied_redis_has_its_data_again(storage,
     assert list(topics.all()) == ["orders"]
 
 
-@pytest.mark.anyio
 async def test_a_new_topic_that_a_failover_lost_is_removed(topics, storage):
     await topics.reload()
     await topics.create("orders")
@@ -666,7 +569,6 @@ async def test_a_new_topic_that_a_failover_lost_is_removed(topics, storage):
     assert dict(topics.all()) == {}
 
 
-@pytest.mark.anyio
 async def test_find_reads_topics_that_are_not_cached(storage, topics, log):
     created = await worker(storage, log).create("orders")
     assert topics.get("orders") is None
@@ -675,22 +577,14 @@ async def test_find_reads_topics_that_are_not_cached(storage, topics, log):
     assert await topics.find("unknown") is None
 
 
-@pytest.mark.anyio
 async def test_a_notification_causes_a_reload(storage, log):
     topics = worker(storage, log, metadata_refresh_ms=60_000)
-    async with anyio.create_task_group() as group:
-        group.start_soon(topics.run)
+    async with running(topics.run):
         await worker(storage, log).create("orders")
         topics.changed()
-        with anyio.fail_after(5):
-            while True:
-                if topics.get("orders"):
-                    break
-                await anyio.sleep(0.005)
-        group.cancel_scope.cancel()
+        await until(lambda: topics.get("orders"), 5)
 
 
-@pytest.mark.anyio
 async def test_topics_are_stored_as_json(topics, storage):
     topic = await topics.create("orders", 2, {"retention.ms": "5"})
     stored = orjson.loads(await storage.call(KEYS.topics, "HGET", KEYS.topics, "orders"))

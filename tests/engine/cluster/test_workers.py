@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator
 from typing import Any
 
 import anyio
@@ -17,18 +16,15 @@ from redbroker.engine.cluster.workers import Workers
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.errors import ErrorCode, KafkaError
+from tests.support.background import running
+from tests.support.errors import raises_code
+from tests.support.failures import paused
 from tests.support.servers import Server
+from tests.support.storages import opened
 from tests.support.waiting import until
 
 TIMEOUT_MS = 60_000
 KEYS = MetaKeys("rb")
-
-
-@pytest.fixture
-async def storage(valkey: Any) -> AsyncIterator[RedisStorage]:
-    storage = await RedisStorage.open(Settings(storage_url=valkey.unix_url))
-    yield storage
-    await storage.close()
 
 
 def workers(storage: RedisStorage) -> Workers:
@@ -43,7 +39,6 @@ def age(valkey: Any, node_id: int, ms: int) -> None:
 # --- live workers ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.anyio
 async def test_an_address_keeps_its_small_node_id(storage):
     first, second = workers(storage), workers(storage)
     assert await first.register("127.0.0.1", 9092, "zone-a") == 0
@@ -55,7 +50,6 @@ async def test_an_address_keeps_its_small_node_id(storage):
     assert second.live() == (Worker(0, "127.0.0.1", 9092), Worker(1, "127.0.0.1", 9093))
 
 
-@pytest.mark.anyio
 async def test_the_callback_runs_once_for_each_worker_that_leaves(storage):
     calls = []
     settings = Settings(worker_timeout_ms=TIMEOUT_MS)
@@ -72,7 +66,6 @@ async def test_the_callback_runs_once_for_each_worker_that_leaves(storage):
     assert calls == ["gone"], "the producers of an app send nothing through workers"
 
 
-@pytest.mark.anyio
 async def test_the_callback_runs_when_a_process_first_sees_other_workers(storage):
     calls = []
     settings = Settings(worker_timeout_ms=TIMEOUT_MS)
@@ -86,7 +79,6 @@ async def test_the_callback_runs_when_a_process_first_sees_other_workers(storage
     assert calls == [2]
 
 
-@pytest.mark.anyio
 async def test_workers_that_register_at_the_same_time_get_different_ids(storage):
     each = [workers(storage) for _ in range(30)]
     async with anyio.create_task_group() as group:
@@ -97,7 +89,6 @@ async def test_workers_that_register_at_the_same_time_get_different_ids(storage)
     assert len(each[0].live()) == 30
 
 
-@pytest.mark.anyio
 async def test_addresses_that_exceed_the_limit_lose_their_node_id(storage, monkeypatch):
     monkeypatch.setattr(module, "NODES_MAX", 3)
     for port in (1, 2, 3):
@@ -109,7 +100,6 @@ async def test_addresses_that_exceed_the_limit_lose_their_node_id(storage, monke
     assert await storage.call(KEYS.nodes, "HGETALL", KEYS.nodes) == [b"h:2", b"1", b"h:9", b"0"]
 
 
-@pytest.mark.anyio
 async def test_the_heartbeat_of_a_worker_removes_dead_ones(storage, valkey):
     alive, dead = workers(storage), workers(storage)
     await alive.register("h", 1)
@@ -128,7 +118,6 @@ async def test_the_heartbeat_of_a_worker_removes_dead_ones(storage, valkey):
     assert await alive.missing() == []
 
 
-@pytest.mark.anyio
 async def test_workers_see_when_the_certificates_of_others_end(storage):
     encrypted, other = workers(storage), workers(storage)
     encrypted.certificate_ends_s = lambda: 1_800_000_000.5
@@ -141,7 +130,6 @@ async def test_workers_see_when_the_certificates_of_others_end(storage):
     assert other.certificates() == {"h:1": 1_900_000_000}
 
 
-@pytest.mark.anyio
 async def test_workers_that_were_stopped_or_replaced_are_not_missing(storage, valkey):
     killed, stopped, other = workers(storage), workers(storage), workers(storage)
     await killed.register("h", 1)
@@ -161,7 +149,6 @@ async def test_workers_that_were_stopped_or_replaced_are_not_missing(storage, va
     assert await stopped.missing() == []
 
 
-@pytest.mark.anyio
 async def test_a_worker_that_was_removed_by_mistake_joins_again_with_its_id(storage, valkey, caplog):
     slow, other = workers(storage), workers(storage)
     await slow.register("h", 1)
@@ -176,7 +163,6 @@ async def test_a_worker_that_was_removed_by_mistake_joins_again_with_its_id(stor
     assert len(other.live()) == 2
 
 
-@pytest.mark.anyio
 async def test_workers_stay_after_redis_was_down_or_its_clock_was_set_forward(storage, valkey):
     first, second = workers(storage), workers(storage)
     await first.register("h", 1)
@@ -190,7 +176,6 @@ async def test_workers_stay_after_redis_was_down_or_its_clock_was_set_forward(st
     assert first.live() == (Worker(0, "h", 1),)
 
 
-@pytest.mark.anyio
 async def test_dead_workers_are_removed_after_the_clock_was_set_back(storage, valkey):
     first, second = workers(storage), workers(storage)
     await first.register("h", 1)
@@ -201,7 +186,6 @@ async def test_dead_workers_are_removed_after_the_clock_was_set_back(storage, va
     assert abs(score - time.time() * 1000) < 5_000
 
 
-@pytest.mark.anyio
 async def test_the_newest_worker_of_an_address_replaces_the_others(storage, caplog):
     old, new = workers(storage), workers(storage)
     await old.register("h", 1)
@@ -220,7 +204,6 @@ async def test_the_newest_worker_of_an_address_replaces_the_others(storage, capl
     assert new.live() == (Worker(0, "h", 1),)
 
 
-@pytest.mark.anyio
 @pytest.mark.parametrize("end", ["stopped", "killed", "killed, and another worker has removed it"])
 async def test_a_replaced_worker_joins_again_when_the_newer_one_is_gone(storage, valkey, end):
     old, new, other = workers(storage), workers(storage), workers(storage)
@@ -244,7 +227,6 @@ async def test_a_replaced_worker_joins_again_when_the_newer_one_is_gone(storage,
     assert Worker(0, "h", 1, "zone") not in client.live()
 
 
-@pytest.mark.anyio
 async def test_a_heartbeat_does_not_change_the_version(storage, valkey):
     one = workers(storage)
     await one.register("h", 1)
@@ -253,7 +235,6 @@ async def test_a_heartbeat_does_not_change_the_version(storage, valkey):
     assert await storage.call(KEYS.versions, "HGET", KEYS.versions, "workers") == version
 
 
-@pytest.mark.anyio
 async def test_a_client_sees_the_live_workers(storage, valkey):
     worker, client = workers(storage), workers(storage)
     await worker.register("h", 1, "zone")
@@ -268,7 +249,6 @@ async def test_a_client_sees_the_live_workers(storage, valkey):
     assert client.live() == (Worker(0, "h", 1, "zone"),)
 
 
-@pytest.mark.anyio
 async def test_the_last_known_workers_stay_while_redis_is_unreachable(valkey):
     storage = await RedisStorage.open(Settings(storage_url=valkey.unix_url, storage_retry_ms=0))
     one = workers(storage)
@@ -280,7 +260,6 @@ async def test_the_last_known_workers_stay_while_redis_is_unreachable(valkey):
     assert one.leader("t", 0).node_id == 0
 
 
-@pytest.mark.anyio
 async def test_a_worker_that_left_is_reported_for_a_while_but_leads_nothing(storage, monkeypatch):
     one, two = workers(storage), workers(storage)
     await one.register("h", 1)
@@ -300,24 +279,16 @@ async def test_a_worker_that_left_is_reported_for_a_while_but_leads_nothing(stor
     assert [worker.node_id for worker in one.reported("")] == [0]
 
 
-@pytest.mark.anyio
 async def test_a_running_worker_sends_heartbeats_and_sees_changes(storage, valkey):
     one, two = workers(storage), workers(storage)
     await one.register("h", 1)
-    async with anyio.create_task_group() as group:
-        group.start_soon(one.run)
+    async with running(one.run):
         before = float(valkey.command("ZSCORE", KEYS.beats, 0))
         await two.register("h", 2)
         one.changed()
-        with anyio.fail_after(5):
-            while True:
-                if len(one.live()) == 2 and float(valkey.command("ZSCORE", KEYS.beats, 0)) > before:
-                    break
-                await anyio.sleep(0.01)
-        group.cancel_scope.cancel()
+        await until(lambda: len(one.live()) == 2 and float(valkey.command("ZSCORE", KEYS.beats, 0)) > before, 5)
 
 
-@pytest.mark.anyio
 async def test_a_worker_without_redis_sends_its_clients_to_the_others(monkeypatch):
     monkeypatch.setattr(module, "GONE_S", 0.0)
     with Server() as server:
@@ -332,40 +303,31 @@ async def test_a_worker_without_redis_sends_its_clients_to_the_others(monkeypatc
             await two.register("h", 2)
             group.start_soon(two.run)
             await until(lambda: len(one.live()) == 2)
-            server.stop()
-            try:
+            with paused(server):
                 await until(lambda: one.live() == (Worker(1, "h", 2),))
                 assert one.leader("t", 0) == one.coordinator("g") == Worker(1, "h", 2)
                 assert [worker.node_id for worker in one.reported("")] == [0, 1]  # the other may be dead by now
-            finally:
-                server.cont()
             await until(lambda: len(one.live()) == len(two.live()) == 2)
             group.cancel_scope.cancel()
         await storage.close()
         await elsewhere.close()
 
 
-@pytest.mark.anyio
 async def test_the_only_worker_keeps_its_clients_while_redis_hangs():
     with Server() as server:
-        mine = Settings(storage_url=server.unix_url, worker_timeout_ms=200, worker_heartbeat_ms=50)
-        storage = await RedisStorage.open(mine)
-        one = Workers(storage, KEYS, mine)
-        await one.register("h", 1)
-        async with anyio.create_task_group() as group:
-            group.start_soon(one.run)
-            server.stop()
-            await anyio.sleep(0.6)
-            assert one.live() == (Worker(0, "h", 1),)
-            server.cont()
-            group.cancel_scope.cancel()
-        await storage.close()
+        async with opened(server.unix_url, worker_timeout_ms=200, worker_heartbeat_ms=50) as storage:
+            one = Workers(storage, KEYS, storage.settings)
+            await one.register("h", 1)
+            async with running(one.run):
+                server.stop()
+                await anyio.sleep(0.6)
+                assert one.live() == (Worker(0, "h", 1),)
+                server.cont()
 
 
 # --- leaders --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.anyio
 async def test_without_workers_there_are_no_leaders(storage):
     client = workers(storage)
     for ask, code in (
@@ -373,12 +335,10 @@ async def test_without_workers_there_are_no_leaders(storage):
         (lambda: client.coordinator("g"), ErrorCode.COORDINATOR_NOT_AVAILABLE),
         (client.controller, ErrorCode.BROKER_NOT_AVAILABLE),
     ):
-        with pytest.raises(KafkaError) as raised:
+        with raises_code(code):
             ask()
-        assert raised.value.code is code
 
 
-@pytest.mark.anyio
 async def test_all_workers_report_the_same_leaders(storage):
     one, two = workers(storage), workers(storage)
     await one.register("h", 1)
@@ -394,7 +354,6 @@ async def test_all_workers_report_the_same_leaders(storage):
     assert {one.leader("t", partition) for partition in range(100)} == {Worker(0, "h", 1)}
 
 
-@pytest.mark.anyio
 async def test_clients_of_a_listener_use_the_workers_that_have_it(storage):
     inside, public = ("inside", "127.0.0.1", 1), ("public", "kafka.example.com", 2)
     both, one, old = workers(storage), workers(storage), workers(storage)
@@ -414,7 +373,6 @@ async def test_clients_of_a_listener_use_the_workers_that_have_it(storage):
     assert [each.host for each in both.live("public")] == ["kafka.example.com", "old"]
 
 
-@pytest.mark.anyio
 async def test_topics_can_only_become_tiered_if_all_workers_use_the_same_bucket(storage):
     first, second = workers(storage), workers(storage)
     assert first.tier_problem() == "There is no worker with a bucket. Set tier_url for all workers."
@@ -432,7 +390,6 @@ async def test_topics_can_only_become_tiered_if_all_workers_use_the_same_bucket(
     assert first.tier_problem() == "The workers use different buckets. Set the same tier_url for all, and restart them."
 
 
-@pytest.mark.anyio
 async def test_a_worker_of_a_later_version_can_register_more(storage, valkey):
     one, later = workers(storage), workers(storage)
     await one.register("127.0.0.1", 9092)

@@ -7,6 +7,7 @@ import contextlib
 import json
 import time
 from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any
 
@@ -24,11 +25,13 @@ from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.group import Delayed
 from redbroker.machines.reconciliation import LEAVE_STATIC
 from redbroker.machines.share_group import ShareHeartbeat
+from tests.support.engines import engine_on
+from tests.support.errors import error_of
+from tests.support.failures import configured
 from tests.support.members import Member
 from tests.support.servers import Server
+from tests.support.signs import still_waits, until_called
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 FAST = {
     "group_initial_rebalance_delay_ms": 30, "group_min_session_timeout_ms": 100, "group_tend_ms": 50,
@@ -36,10 +39,8 @@ FAST = {
 }  # fmt: skip
 
 
-@contextlib.asynccontextmanager
-async def opened(server: Any, **settings: Any) -> AsyncIterator[Engine]:
-    async with Engine.open(Settings(storage_url=server.url, **(FAST | settings))) as engine:
-        yield engine
+def opened(server: Any, **settings: Any) -> AbstractAsyncContextManager[Engine]:
+    return engine_on(server, **(FAST | settings))
 
 
 @pytest.fixture
@@ -48,10 +49,11 @@ async def engine(valkey: Server) -> AsyncIterator[Engine]:
         yield engine
 
 
-async def error_of(call: Any) -> ErrorCode:
-    with pytest.raises(KafkaError) as caught:
-        await call
-    return caught.value.code
+@pytest.fixture
+async def other(valkey: Server) -> AsyncIterator[Engine]:
+    """A second process."""
+    async with opened(valkey) as engine:
+        yield engine
 
 
 def head(server: Server, group: str = "g") -> dict[str, str]:
@@ -59,11 +61,8 @@ def head(server: Server, group: str = "g") -> dict[str, str]:
     return dict(zip(flat[::2], flat[1::2], strict=True))
 
 
-async def until_state(server: Server, state: str) -> None:
-    async def reached() -> bool:
-        return head(server).get("phase") == state
-
-    await until(reached)
+async def until_state(server: Server, state: str, group: str = "g") -> None:
+    await until(lambda: head(server, group).get("phase") == state)
 
 
 def assignment(server: Server, group: str = "g") -> dict[str, str]:
@@ -137,8 +136,7 @@ async def test_a_delayed_request_is_woken_by_another_worker(valkey: Server) -> N
         if leading.leader != leader.member_id:
             leader, follower, leading, following = follower, leader, following, leading
         waiting = asyncio.create_task(follower.sync(following))
-        await asyncio.sleep(0.1)
-        assert not waiting.done()
+        assert await still_waits(waiting, follower.groups._announcements)
         began_s = time.monotonic()
         await leader.sync(leading)
         await waiting
@@ -162,9 +160,7 @@ async def test_step_returns_delayed_instead_of_waiting(engine: Engine) -> None:
 # --- heartbeats ---------------------------------------------------------------------------------------------
 
 
-async def test_a_heartbeat_does_not_load_the_group(engine: Engine, valkey: Server) -> None:
-    member = Member(engine.groups, "g", "a")
-    await member.enter()
+async def test_a_heartbeat_does_not_load_the_group(member: Member, engine: Engine, valkey: Server) -> None:
     before = valkey.info("cmdstat_get")
     assert await member.heartbeat()
     assert valkey.info("cmdstat_get") == before
@@ -225,24 +221,19 @@ async def test_a_static_member_is_removed_when_its_session_expires(valkey: Serve
         assert 1.4 < time.monotonic() - began_s < 2.1  # the next round would be at 2.4 s
 
 
-async def test_a_group_becomes_empty_without_any_request(valkey: Server) -> None:
-    async with opened(valkey) as engine:
-        await engine.workers.register("h", 1)
-        member = Member(engine.groups, "g", "a", session_timeout_ms=200)
-        await member.enter()
+async def test_a_group_becomes_empty_without_any_request(engine: Engine, valkey: Server) -> None:
+    await engine.workers.register("h", 1)
+    member = Member(engine.groups, "g", "a", session_timeout_ms=200)
+    await member.enter()
+    await until_state(valkey, "Empty")
+    assert assignment(valkey) == {}
+    assert valkey.command("EXISTS", "rb:{g:g}:beats", "rb:{g:g}:sessions") == 0
 
-        async def empty() -> bool:
-            return head(valkey)["phase"] == "Empty"
+    async def listed() -> bool:  # the list is updated after the group
+        [group] = await engine.groups.list()
+        return (group.name, group.type, group.protocol_type, group.state) == ("g", "classic", "consumer", "Empty")
 
-        await until(empty)
-        assert assignment(valkey) == {}
-        assert valkey.command("EXISTS", "rb:{g:g}:beats", "rb:{g:g}:sessions") == 0
-
-        async def listed() -> bool:  # the list is updated after the group
-            [group] = await engine.groups.list()
-            return (group.name, group.type, group.protocol_type, group.state) == ("g", "classic", "consumer", "Empty")
-
-        await until(listed)
+    await until(listed)
 
 
 async def test_an_unused_member_id_expires(engine: Engine) -> None:
@@ -326,19 +317,15 @@ async def test_members_stay_if_redis_is_down_for_longer_than_their_sessions() ->
             assert head(server)["phase"] == "Stable"
 
 
-async def test_members_stay_if_redis_had_too_few_replicas(valkey: Server) -> None:
-    async with opened(valkey) as engine:
-        await engine.workers.register("h", 1)
-        member = Member(engine.groups, "g", "a", session_timeout_ms=300)
-        await member.enter()
-        valkey.command("CONFIG", "SET", "min-replicas-to-write", "1")
-        try:
-            assert await error_of(member.heartbeat()) is ErrorCode.COORDINATOR_NOT_AVAILABLE
-            await asyncio.sleep(0.5)
-        finally:
-            valkey.command("CONFIG", "SET", "min-replicas-to-write", "0")
-        await asyncio.sleep(0.15)  # longer than group_tend_ms: the group was maintained before the next heartbeat
-        assert await member.heartbeat()
+async def test_members_stay_if_redis_had_too_few_replicas(engine: Engine, valkey: Server) -> None:
+    await engine.workers.register("h", 1)
+    member = Member(engine.groups, "g", "a", session_timeout_ms=300)
+    await member.enter()
+    with configured(valkey, "min-replicas-to-write", "1"):
+        assert await error_of(member.heartbeat()) is ErrorCode.COORDINATOR_NOT_AVAILABLE
+        await asyncio.sleep(0.5)
+    await until_called(Maintenance, "round")  # before the next heartbeat
+    assert await member.heartbeat()
 
 
 async def test_members_stay_if_redis_was_paused() -> None:
@@ -366,7 +353,7 @@ async def test_members_stay_if_the_worker_was_paused(engine: Engine) -> None:
     await member.enter()
     await asyncio.sleep(0.2)
     time.sleep(1.3)  # noqa: ASYNC251
-    await asyncio.sleep(0.2)
+    await until_called(Maintenance, "round")
     assert await member.heartbeat()
 
 
@@ -415,9 +402,7 @@ async def test_a_pause_during_a_rebalance_removes_no_member(paused: str) -> None
             assert len({each.generation for each in (first, second, third)}) == 1
 
 
-async def test_generations_do_not_repeat_after_a_group_was_lost(engine: Engine, valkey: Server) -> None:
-    member = Member(engine.groups, "g", "a")
-    await member.enter()
+async def test_generations_do_not_repeat_after_a_group_was_lost(member: Member, engine: Engine, valkey: Server) -> None:
     first = member.generation
     valkey.command("DEL", *(f"rb:{{g:g}}:{name}" for name in ("state", "head", "sessions", "beats", "assignment")))
     assert await error_of(member.heartbeat()) is ErrorCode.UNKNOWN_MEMBER_ID
@@ -571,9 +556,7 @@ async def test_the_number_of_groups_is_limited(valkey: Server) -> None:
 # --- reading and deleting -----------------------------------------------------------------------------------
 
 
-async def test_a_group_is_stored_as_readable_json(engine: Engine, valkey: Server) -> None:
-    member = Member(engine.groups, "g", "a")
-    await member.enter()
+async def test_a_group_is_stored_as_readable_json(member: Member, engine: Engine, valkey: Server) -> None:
     value = json.loads(valkey.command("GET", "rb:{g:g}:state"))
     assert value["type"] == "classic"
     assert value["phase"] == "Stable"
@@ -593,9 +576,7 @@ async def test_the_list_can_be_filtered_by_type_and_state(engine: Engine) -> Non
     assert await engine.groups.list(types=["consumer"]) == []
 
 
-async def test_only_empty_groups_can_be_deleted(engine: Engine, valkey: Server) -> None:
-    member = Member(engine.groups, "g", "a")
-    await member.enter()
+async def test_only_empty_groups_can_be_deleted(member: Member, engine: Engine, valkey: Server) -> None:
     codes = [error and error.code for error in await engine.groups.delete(["g", "none"])]
     assert codes == [ErrorCode.NON_EMPTY_GROUP, ErrorCode.GROUP_ID_NOT_FOUND]
     await engine.groups.handle("g", LeaveGroup((Leave(member.member_id),)))
@@ -605,13 +586,12 @@ async def test_only_empty_groups_can_be_deleted(engine: Engine, valkey: Server) 
     assert await engine.groups.describe(["g"]) == [None]
 
 
-async def test_a_group_that_is_missing_from_the_list_is_added_again(valkey: Server) -> None:
-    async with opened(valkey) as engine:
-        member = Member(engine.groups, "g", "a")
-        await member.enter()
-        valkey.command("HDEL", "rb:{meta}:groups", "g")
-        await engine.groups.refresh_list()
-        assert [each.name for each in await engine.groups.list()] == ["g"]
+async def test_a_group_that_is_missing_from_the_list_is_added_again(
+    member: Member, engine: Engine, valkey: Server
+) -> None:
+    valkey.command("HDEL", "rb:{meta}:groups", "g")
+    await engine.groups.refresh_list()
+    assert [each.name for each in await engine.groups.list()] == ["g"]
 
 
 async def test_a_deleted_group_is_not_listed_again(valkey: Server) -> None:
@@ -642,7 +622,7 @@ async def test_a_summary_that_cannot_be_read_hides_no_group(valkey: Server) -> N
 # --- waiting for changes -----------------------------------------------------------------------------------------
 
 
-def heartbeat(engine: Engine, member_id: str, epoch: int = 0, **fields: Any) -> ConsumerHeartbeat:
+def heartbeat(member_id: str, epoch: int = 0, **fields: Any) -> ConsumerHeartbeat:
     if not epoch:
         fields = {"rebalance_timeout_ms": 5_000, "topics": ("orders",), "owned": NONE, **fields}
     return ConsumerHeartbeat(member_id, epoch, **fields)
@@ -656,41 +636,40 @@ async def no_change(engine: Engine, version: int) -> None:
     pytest.fail("The wait always returns too early.")
 
 
-async def test_a_wait_ends_with_a_change_in_another_process(valkey: Server) -> None:
-    async with opened(valkey) as one, opened(valkey) as other:
-        await one.topics.create("orders", 4)
-        await other.topics.find("orders")
-        await one.groups.handle("g", heartbeat(one, "a"))
-        version = one.groups.version("g")
-        await no_change(one, version)
-        waiting = asyncio.create_task(one.groups.wait_for_change("g", version, 20))
-        await asyncio.sleep(0.05)
-        assert not waiting.done()
-        await other.groups.handle("g", heartbeat(other, "b"))
-        assert await waiting
-        version = one.groups.version("g")
-        await other.groups.handle("g", heartbeat(other, "c"))  # between `version` and the wait
-        assert await one.groups.wait_for_change("g", version, 20)
-        assert one.groups.version("g") > version
+async def test_a_wait_ends_with_a_change_in_another_process(engine: Engine, other: Engine) -> None:
+    await engine.topics.create("orders", 4)
+    await other.topics.find("orders")
+    await engine.groups.handle("g", heartbeat("a"))
+    version = engine.groups.version("g")
+    await no_change(engine, version)
+    waiting = asyncio.create_task(engine.groups.wait_for_change("g", version, 20))
+    assert await still_waits(waiting, engine.announcements)
+    await other.groups.handle("g", heartbeat("b"))
+    assert await waiting
+    version = engine.groups.version("g")
+    await other.groups.handle("g", heartbeat("c"))  # between `version` and the wait
+    assert await engine.groups.wait_for_change("g", version, 20)
+    assert engine.groups.version("g") > version
 
 
-async def test_a_wait_ignores_changes_of_this_process_and_those_that_concern_no_other_member(valkey: Server) -> None:
-    async with opened(valkey) as one, opened(valkey) as other:
-        await one.topics.create("orders", 4)
-        await other.topics.find("orders")
-        await one.groups.handle("g", heartbeat(one, "a", instance_id="pod-0"))
-        await one.groups.handle("g", heartbeat(one, "b"))
-        version = one.groups.version("g")  # after b's join, which this process applied
-        await no_change(one, version)
-        waiting = asyncio.create_task(one.groups.wait_for_change("g", version, 0.3))
-        await asyncio.sleep(0.05)
-        await other.groups.handle("g", ConsumerHeartbeat("a", LEAVE_STATIC, "pod-0"))  # it keeps its partitions
-        assert not await waiting
+async def test_a_wait_ignores_changes_of_this_process_and_those_that_concern_no_other_member(
+    engine: Engine, other: Engine
+) -> None:
+    await engine.topics.create("orders", 4)
+    await other.topics.find("orders")
+    await engine.groups.handle("g", heartbeat("a", instance_id="pod-0"))
+    await engine.groups.handle("g", heartbeat("b"))
+    version = engine.groups.version("g")  # after b's join, which this process applied
+    await no_change(engine, version)
+    waiting = asyncio.create_task(engine.groups.wait_for_change("g", version, 0.3))
+    await asyncio.sleep(0.05)
+    await other.groups.handle("g", ConsumerHeartbeat("a", LEAVE_STATIC, "pod-0"))  # it keeps its partitions
+    assert not await waiting
 
 
 async def test_a_static_member_that_leaves_temporarily_keeps_its_session(engine: Engine, valkey: Server) -> None:
     await engine.topics.create("orders", 4)
-    await engine.groups.handle("g", heartbeat(engine, "a", instance_id="pod-0"))
+    await engine.groups.handle("g", heartbeat("a", instance_id="pod-0"))
     before = valkey.command("ZSCORE", "rb:{g:g}:beats", "a")
     await asyncio.sleep(0.01)
     await engine.groups.handle("g", ConsumerHeartbeat("a", LEAVE_STATIC, "pod-0"))
@@ -700,37 +679,34 @@ async def test_a_static_member_that_leaves_temporarily_keeps_its_session(engine:
 async def test_a_rebalance_does_not_renew_the_sessions_of_others(engine: Engine, valkey: Server) -> None:
     """Otherwise, of several dead members, each would leave a whole session after the one before."""
     await engine.topics.create("orders", 4)
-    await engine.groups.handle("g", heartbeat(engine, "a"))
+    await engine.groups.handle("g", heartbeat("a"))
     ends_ms = valkey.command("ZSCORE", "rb:{g:g}:beats", "a")
     epoch = head(valkey)["epoch"]
     await asyncio.sleep(0.01)
-    await engine.groups.handle("g", heartbeat(engine, "b"))
+    await engine.groups.handle("g", heartbeat("b"))
     assert head(valkey)["epoch"] != epoch
     assert valkey.command("ZSCORE", "rb:{g:g}:beats", "a") == ends_ms
-    await engine.groups.consumer_heartbeat("g", heartbeat(engine, "a", int(epoch)))
+    await engine.groups.consumer_heartbeat("g", heartbeat("a", int(epoch)))
     assert valkey.command("ZSCORE", "rb:{g:g}:beats", "a") > ends_ms
 
 
-async def test_a_wait_can_begin_before_the_group_exists(
-    valkey: Server,
-) -> None:
-    async with opened(valkey) as one, opened(valkey) as other:
-        await one.topics.create("orders", 4)
-        await other.topics.find("orders")
-        assert one.groups.version("g") == 0
-        await no_change(one, 0)
-        await other.groups.handle("g", heartbeat(other, "a"))
-        waiting = asyncio.create_task(one.groups.wait_for_change("g", one.groups.version("g"), 20))
-        await asyncio.sleep(0.05)
-        await other.groups.handle("g", heartbeat(other, "b"))
-        assert await waiting
+async def test_a_wait_can_begin_before_the_group_exists(engine: Engine, other: Engine) -> None:
+    await engine.topics.create("orders", 4)
+    await other.topics.find("orders")
+    assert engine.groups.version("g") == 0
+    await no_change(engine, 0)
+    await other.groups.handle("g", heartbeat("a"))
+    waiting = asyncio.create_task(engine.groups.wait_for_change("g", engine.groups.version("g"), 20))
+    await asyncio.sleep(0.05)
+    await other.groups.handle("g", heartbeat("b"))
+    assert await waiting
 
 
 async def test_a_topic_that_changes_during_a_heartbeat_is_applied_by_the_next_one(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await engine.topics.create("orders", 1)
-    await engine.groups.consumer_heartbeat("g", heartbeat(engine, "a"))
+    await engine.groups.consumer_heartbeat("g", heartbeat("a"))
     handle = engine.groups.handle
 
     async def grow_after(name: str, event: Any) -> Any:
@@ -767,57 +743,51 @@ async def test_an_empty_share_group_stays(valkey: Server) -> None:
         assert await engine.groups.get("jobs") is not None
 
 
-async def test_a_share_member_can_wait_for_other_partitions(valkey: Server) -> None:
-    async with opened(valkey) as one, opened(valkey) as other:
-        await one.topics.create("jobs", 2)
-        await other.topics.find("jobs")
-        await one.groups.share_heartbeat("g", ShareHeartbeat("a", 0, topics=("jobs",)))
-        version = one.groups.version("g")
-        await no_change(one, version)
-        waiting = asyncio.create_task(one.groups.wait_for_change("g", version, 10))
-        await other.groups.share_heartbeat("g", ShareHeartbeat("b", 0, topics=("jobs",)))
-        assert await waiting
-        assert len((await one.groups.share_heartbeat("g", ShareHeartbeat("a", 1))).assigned or ()) == 1
+async def test_a_share_member_can_wait_for_other_partitions(engine: Engine, other: Engine) -> None:
+    await engine.topics.create("jobs", 2)
+    await other.topics.find("jobs")
+    await engine.groups.share_heartbeat("g", ShareHeartbeat("a", 0, topics=("jobs",)))
+    version = engine.groups.version("g")
+    await no_change(engine, version)
+    waiting = asyncio.create_task(engine.groups.wait_for_change("g", version, 10))
+    await other.groups.share_heartbeat("g", ShareHeartbeat("b", 0, topics=("jobs",)))
+    assert await waiting
+    assert len((await engine.groups.share_heartbeat("g", ShareHeartbeat("a", 1))).assigned or ()) == 1
 
 
 # --- other versions ----------------------------------------------------------------------------------------------
 
 
-async def test_a_group_of_a_later_version_disturbs_no_other(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_group_of_a_later_version_disturbs_no_other(
+    engine: Engine, valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
     """Its type is unknown, or its state. It is listed, and nothing changes or deletes it."""
-    async with opened(valkey) as engine:
-        await engine.workers.register("h", 1)
-        for name, fields in {"new type": {"type": "streams"}, "new state": {"phase": "Paused"}}.items():
-            await Member(engine.groups, name, "a").enter()
-            later = json.loads(valkey.command("GET", f"rb:{{g:{name}}}:state")) | fields
-            valkey.command("SET", f"rb:{{g:{name}}}:state", json.dumps(later))
-            valkey.command("HINCRBY", f"rb:{{g:{name}}}:head", "version", 1)
-            changed = fields | {"deadline": 1}
-            valkey.command("HSET", f"rb:{{g:{name}}}:head", *(word for pair in changed.items() for word in pair))
-            summary = {"type": "classic", "protocol_type": "consumer", "phase": "Stable"} | fields
-            valkey.command("HSET", "rb:{meta}:groups", name, json.dumps(summary))
-        before = {name: valkey.command("GET", f"rb:{{g:{name}}}:state") for name in ("new type", "new state")}
-        other = Member(engine.groups, "other", "a", session_timeout_ms=200)
-        await other.enter()
+    await engine.workers.register("h", 1)
+    for name, fields in {"new type": {"type": "streams"}, "new state": {"phase": "Paused"}}.items():
+        await Member(engine.groups, name, "a").enter()
+        later = json.loads(valkey.command("GET", f"rb:{{g:{name}}}:state")) | fields
+        valkey.command("SET", f"rb:{{g:{name}}}:state", json.dumps(later))
+        valkey.command("HINCRBY", f"rb:{{g:{name}}}:head", "version", 1)
+        changed = fields | {"deadline": 1}
+        valkey.command("HSET", f"rb:{{g:{name}}}:head", *(word for pair in changed.items() for word in pair))
+        summary = {"type": "classic", "protocol_type": "consumer", "phase": "Stable"} | fields
+        valkey.command("HSET", "rb:{meta}:groups", name, json.dumps(summary))
+    before = {name: valkey.command("GET", f"rb:{{g:{name}}}:state") for name in ("new type", "new state")}
+    other = Member(engine.groups, "other", "a", session_timeout_ms=200)
+    await other.enter()
+    await until_state(valkey, "Empty", "other")
 
-        async def expired() -> bool:
-            return head(valkey, "other")["phase"] == "Empty"
+    async def listed() -> bool:
+        found = {each.name: (each.type, each.state) for each in await engine.groups.list()}
+        return found == {
+            "new type": ("streams", "Stable"), "new state": ("classic", "Paused"), "other": ("classic", "Empty"),
+        }  # fmt: skip
 
-        await until(expired)
-
-        async def listed() -> bool:
-            found = {each.name: (each.type, each.state) for each in await engine.groups.list()}
-            return found == {
-                "new type": ("streams", "Stable"), "new state": ("classic", "Paused"), "other": ("classic", "Empty"),
-            }  # fmt: skip
-
-        await until(listed)
-        found = await engine.groups.describe(list(before))
-        assert [getattr(each, "code", None) for each in found] == [ErrorCode.UNSUPPORTED_VERSION] * 2
-        assert await error_of(engine.offsets.delete("new type", [])) is ErrorCode.UNSUPPORTED_VERSION
-        errors = await engine.groups.delete([*before, "other"])
-        assert [error and error.code for error in errors] == [ErrorCode.UNSUPPORTED_VERSION] * 2 + [None]
-        assert {name: valkey.command("GET", f"rb:{{g:{name}}}:state") for name in before} == before
-        await until(
-            lambda: all(f"Group '{name}' is not maintained: The group has the" in caplog.text for name in before)
-        )
+    await until(listed)
+    found = await engine.groups.describe(list(before))
+    assert [getattr(each, "code", None) for each in found] == [ErrorCode.UNSUPPORTED_VERSION] * 2
+    assert await error_of(engine.offsets.delete("new type", [])) is ErrorCode.UNSUPPORTED_VERSION
+    errors = await engine.groups.delete([*before, "other"])
+    assert [error and error.code for error in errors] == [ErrorCode.UNSUPPORTED_VERSION] * 2 + [None]
+    assert {name: valkey.command("GET", f"rb:{{g:{name}}}:state") for name in before} == before
+    await until(lambda: all(f"Group '{name}' is not maintained: The group has the" in caplog.text for name in before))

@@ -13,12 +13,12 @@ from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import TopicPartition
+from tests.support.errors import code_of
+from tests.support.failures import paused
 from tests.support.log_transactions import LogWriter
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.worker import a_batch
-
-pytestmark = pytest.mark.anyio
 
 
 async def write(engine: Engine, name: str, partition: int, records: int, ago_s: float = 60) -> None:
@@ -68,9 +68,8 @@ async def check_positions(engine: Engine) -> None:
     assert [len(numbers(each)) for each in limited] == [3, 1]
 
 
-async def test_partitions_without_a_commit_count_from_the_log_start_offset(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
-        await check_positions(engine)
+async def test_partitions_without_a_commit_count_from_the_log_start_offset(engine: Engine) -> None:
+    await check_positions(engine)
 
 
 async def test_the_engine_in_memory_returns_the_same() -> None:
@@ -86,35 +85,31 @@ async def test_records_after_the_high_watermark_are_no_lag() -> None:
             await write(engine, "orders", 0, 3)
             await engine.offsets.commit("readers", [Commit("orders", 0, 1)])
             [before] = await engine.lags.read(["readers"])
-            replica.stop()
-            try:
+            with paused(replica):
                 await write(engine, "orders", 0, 5)
                 [after] = await engine.lags.read(["readers"])
-            finally:
-                replica.cont()
     assert numbers(before) == numbers(after) == {TopicPartition("orders", 0): (1, 3, 2)}
 
 
 async def test_an_invalid_name_is_an_error_of_that_group_only(valkey: Server) -> None:
     async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
         invalid, unknown = await engine.lags.read(["", "unknown"])
-    assert isinstance(invalid, KafkaError) and invalid.code is ErrorCode.INVALID_GROUP_ID
+    assert code_of(invalid) is ErrorCode.INVALID_GROUP_ID
     assert unknown == GroupLag(None, {})
 
 
 @pytest.mark.parametrize("commits", [True, False])
-async def test_a_group_that_has_read_everything_has_no_lag(valkey: Server, commits: bool) -> None:
-    async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
-        topic = await engine.topics.create("orders", 1)
-        writer = LogWriter(engine.log, topic, 7)
-        for commit in (True, commits):
-            await writer.write((None, b"v"), (None, b"v"))
-            await writer.end(commit=commit)
-        for offset in (2, 3, 5):
-            await engine.offsets.commit("readers", [Commit("orders", 0, offset)])
-            [readers] = await engine.lags.read(["readers"])
-            assert isinstance(readers, GroupLag)
-            [lag] = readers.partitions.values()
-            assert not isinstance(lag, KafkaError)
-            left = 2 if commits and offset < 5 else 0
-            assert (lag.records, lag.seconds > 0, lag.offsets) == (left, left > 0, 6 - offset)
+async def test_a_group_that_has_read_everything_has_no_lag(engine: Engine, commits: bool) -> None:
+    topic = await engine.topics.create("orders", 1)
+    writer = LogWriter(engine.log, topic, 7)
+    for commit in (True, commits):
+        await writer.write((None, b"v"), (None, b"v"))
+        await writer.end(commit=commit)
+    for offset in (2, 3, 5):
+        await engine.offsets.commit("readers", [Commit("orders", 0, offset)])
+        [readers] = await engine.lags.read(["readers"])
+        assert isinstance(readers, GroupLag)
+        [lag] = readers.partitions.values()
+        assert not isinstance(lag, KafkaError)
+        left = 2 if commits and offset < 5 else 0
+        assert (lag.records, lag.seconds > 0, lag.offsets) == (left, left > 0, 6 - offset)

@@ -3,45 +3,39 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 import pytest
 
 from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.engine.groups.maintenance import Maintenance
 from redbroker.engine.groups.offsets import NO_COMMIT, Commit, Committed
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.classic_group import Leave, LeaveGroup
 from redbroker.types import TopicPartition
+from tests.support.engines import engine_on
+from tests.support.errors import error_of
 from tests.support.members import Member
 from tests.support.servers import Server, started, wait_until
+from tests.support.signs import until_called
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 FAST = {"group_initial_rebalance_delay_ms": 20, "group_min_session_timeout_ms": 100, "group_tend_ms": 50}
 ORDERS = TopicPartition("orders", 0)
 
 
-@contextlib.asynccontextmanager
-async def opened(server: Any, **settings: Any) -> AsyncIterator[Engine]:
-    async with Engine.open(Settings(storage_url=server.url, **(FAST | settings))) as engine:
-        yield engine
+def opened(server: Any, **settings: Any) -> AbstractAsyncContextManager[Engine]:
+    return engine_on(server, **(FAST | settings))
 
 
 @pytest.fixture
 async def engine(valkey: Server) -> AsyncIterator[Engine]:
     async with opened(valkey) as engine:
         yield engine
-
-
-async def error_of(call: Any) -> ErrorCode:
-    with pytest.raises(KafkaError) as caught:
-        await call
-    return caught.value.code
 
 
 def of(member: Member) -> dict[str, Any]:
@@ -215,9 +209,7 @@ async def test_a_commit_renews_the_session(engine: Engine) -> None:
     assert await member.heartbeat()
 
 
-async def test_admin_clients_can_commit_for_a_group_without_members(engine: Engine) -> None:
-    member = Member(engine.groups, "g", "a")
-    await member.enter()
+async def test_admin_clients_can_commit_for_a_group_without_members(member: Member, engine: Engine) -> None:
     await engine.groups.handle("g", LeaveGroup((Leave(member.member_id),)))
     assert await engine.offsets.commit("g", [Commit("orders", 0, 9)]) == [None]
     commit = engine.offsets.commit("g", [Commit("orders", 0, 1)], **of(member))
@@ -312,7 +304,7 @@ async def test_offsets_of_topics_that_members_read_do_not_expire(valkey: Server)
             return list(await engine.offsets.fetch("g")) == [ORDERS]
 
         await until(old_is_gone, 12)
-        await asyncio.sleep(0.2)
+        await until_called(Maintenance, "_delete_old_offsets")
         assert list(await engine.offsets.fetch("g")) == [ORDERS]
 
 
@@ -325,11 +317,7 @@ async def test_offsets_of_a_deleted_topic_are_deleted_in_an_active_group(valkey:
         await Member(engine.groups, "g", "a", topics=["orders", "gone"]).enter()
         await engine.topics.delete("gone")
         await engine.topics.create("gone", 1)
-
-        async def only_orders() -> bool:
-            return bool(valkey.command("HKEYS", "rb:{g:g}:offsets") == [b"orders:0"])
-
-        await until(only_orders, 12)
+        await until(lambda: valkey.command("HKEYS", "rb:{g:g}:offsets") == [b"orders:0"], 12)
 
 
 async def test_the_retention_begins_when_the_last_member_leaves(valkey: Server) -> None:
@@ -345,7 +333,7 @@ async def test_the_retention_begins_when_the_last_member_leaves(valkey: Server) 
             return group is None or not group.members
 
         await until(expired)
-        await asyncio.sleep(0.2)
+        await until_called(Maintenance, "_delete_old_offsets")
         assert (await engine.offsets.fetch("g"))[ORDERS].offset == 1
 
 

@@ -5,11 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-import pytest
-
 from redbroker.engine.groups.pauses import Pauses
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_the_cause_is_what_took_most_of_the_time() -> None:

@@ -3,29 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import UNSTABLE, Commit
 from redbroker.types import TopicPartition
+from tests.support.engines import either_engine
 from tests.support.transactions import TransactionalProducer
-
-pytestmark = pytest.mark.anyio
 
 ORDERS = TopicPartition("orders", 0)
 
 
 @pytest.fixture(params=["memory", "valkey"])
 async def producer(request: pytest.FixtureRequest) -> AsyncIterator[TransactionalProducer]:
-    if request.param == "memory":
-        opened = Engine.in_memory(Settings(), lambda: int(time.time() * 1000))
-    else:
-        opened = Engine.open(Settings(storage_url=request.getfixturevalue("valkey").url))
-    async with opened as engine:
+    async with either_engine(request) as engine:
         await engine.topics.create("orders", 2, {})
         producer = TransactionalProducer(engine)
         await producer.begin()

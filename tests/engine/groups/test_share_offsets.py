@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.lag import GroupLag, Lag
@@ -17,21 +16,17 @@ from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.share_group import ShareGroup, ShareHeartbeat
 from redbroker.types import TopicPartition
 from tests.engine.shares.members import GROUP, SETTINGS, Member
+from tests.support.engines import either_engine
+from tests.support.errors import raises_code
 from tests.support.worker import a_batch
-
-pytestmark = pytest.mark.anyio
 
 FIRST = TopicPartition("jobs", 0)
 
 
 @pytest.fixture(params=["memory", "valkey"])
 async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
-    if request.param == "memory":
-        async with Engine.in_memory(Settings(**SETTINGS), lambda: int(time.time() * 1000)) as engine:
-            yield engine
-    else:
-        async with Engine.open(Settings(storage_url=request.getfixturevalue("valkey").url, **SETTINGS)) as engine:
-            yield engine
+    async with either_engine(request, **SETTINGS) as engine:
+        yield engine
 
 
 @pytest.fixture
@@ -110,7 +105,6 @@ async def test_other_groups_are_not_changed(engine: Engine, topic: Topic) -> Non
         engine.share_offsets.forget(GROUP, [topic]),
         engine.share_offsets.forget("unknown", [topic]),
     ):
-        with pytest.raises(KafkaError) as raised:
+        with raises_code(ErrorCode.GROUP_ID_NOT_FOUND):
             await change
-        assert raised.value.code is ErrorCode.GROUP_ID_NOT_FOUND
     assert await lag(engine) == (1, 9, 6)

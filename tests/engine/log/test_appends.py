@@ -12,16 +12,13 @@ from redbroker.config import Settings
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log import appends
 from redbroker.engine.log.log import Append, Appended, Log
-from redbroker.engine.redis.announcements import RedisAnnouncements
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.errors import ErrorCode, KafkaError
-from tests.engine.log.test_log import a_batch, a_topic, get, put
+from tests.engine.log.logs import a_batch, get, log_at, log_on, put
 from tests.support.clusters import a_master
 from tests.support.servers import Server, started, wait_until
 from tests.support.storages import opened
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 NOWHERE = ("REPLICAOF", "127.0.0.1", "1")
 ALONE = ("REPLICAOF", "NO", "ONE")
@@ -29,19 +26,9 @@ ALONE = ("REPLICAOF", "NO", "ONE")
 
 @pytest.fixture
 async def storage(valkey: Any) -> AsyncIterator[RedisStorage]:
-    storage = await RedisStorage.open(Settings(storage_url=valkey.url, storage_retry_ms=3_000))
-    yield storage
-    await storage.close()
+    async with opened(valkey.url, storage_retry_ms=3_000) as storage:
+        yield storage
     valkey.command(*ALONE)
-
-
-@pytest.fixture
-async def log(storage: RedisStorage) -> AsyncIterator[Log]:
-    announcements = RedisAnnouncements(storage, Settings())
-    log = Log(storage, announcements, Settings())
-    yield log
-    await log.close()
-    await announcements.close()
 
 
 def produced(sequence: int, producer: int = 7) -> bytes:
@@ -67,8 +54,7 @@ def outcomes(results: list[Appended | KafkaError]) -> list[Any]:
     return [result.base_offset if isinstance(result, Appended) else result.code for result in results]
 
 
-async def test_batches_after_a_failed_one_are_stored_after_it(log: Log, storage: RedisStorage) -> None:
-    topic = a_topic()
+async def test_batches_after_a_failed_one_are_stored_after_it(topic: Topic, log: Log, storage: RedisStorage) -> None:
     await put(log, topic, produced(0))
     results = await append_while_first_fails(storage, log, topic, *map(produced, range(1, 6)))
     assert outcomes(results) == [1, 2, 3, 4, 5]
@@ -76,31 +62,29 @@ async def test_batches_after_a_failed_one_are_stored_after_it(log: Log, storage:
     assert outcomes([await put(log, topic, produced(6))]) == [6]
 
 
-async def test_the_first_batch_of_a_new_producer_is_stored_first(log: Log, storage: RedisStorage) -> None:
-    topic = a_topic()
+async def test_the_first_batch_of_a_new_producer_is_stored_first(topic: Topic, log: Log, storage: RedisStorage) -> None:
     await put(log, topic, a_batch())
     results = await append_while_first_fails(storage, log, topic, produced(0), produced(1), produced(0, 8), produced(2))
     assert outcomes(results) == [2, 3, 1, 4]  # the batch of the other producer need not wait
 
 
-async def test_a_sequence_gap_is_reported_although_other_calls_were_pending(log: Log, storage: RedisStorage) -> None:
-    topic = a_topic()
+async def test_a_sequence_gap_is_reported_although_other_calls_were_pending(
+    topic: Topic, log: Log, storage: RedisStorage
+) -> None:
     await put(log, topic, produced(0))
     results = await append_while_first_fails(storage, log, topic, produced(1), produced(3), produced(4))
     assert outcomes(results) == [1] + 2 * [ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER]
 
 
-async def test_a_producer_whose_state_has_expired_continues_with_any_sequence(log: Log) -> None:
-    topic = a_topic()
+async def test_a_producer_whose_state_has_expired_continues_with_any_sequence(topic: Topic, log: Log) -> None:
     assert outcomes([await put(log, topic, produced(70))]) == [0]
     results = await asyncio.gather(*(put(log, topic, produced(5, producer)) for producer in (8, 9)))
     assert outcomes(results) == [1, 2]
 
 
 async def test_batches_after_a_failed_first_batch_fail_with_a_retriable_error(
-    log: Log, storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
+    topic: Topic, log: Log, storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic = a_topic()
     await put(log, topic, a_batch())
     storage.settings = Settings(storage_retry_ms=0)
     monkeypatch.setattr("redbroker.engine.redis.storage.ATTEMPTS_MIN", 0)
@@ -114,9 +98,8 @@ async def test_batches_after_a_failed_first_batch_fail_with_a_retriable_error(
 
 
 async def test_batches_after_a_failed_batch_get_a_retriable_error_and_not_out_of_order(
-    log: Log, storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
+    topic: Topic, log: Log, storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic = a_topic()
     await put(log, topic, produced(0))
     storage.settings = Settings(storage_retry_ms=0)
     monkeypatch.setattr("redbroker.engine.redis.storage.ATTEMPTS_MIN", 0)
@@ -128,12 +111,10 @@ async def test_batches_after_a_failed_batch_get_a_retriable_error_and_not_out_of
     assert outcomes([await put(log, topic, produced(5))]) == [ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER]
 
 
-async def test_a_batch_that_may_be_stored_times_out() -> None:
+async def test_a_batch_that_may_be_stored_times_out(topic: Topic) -> None:
     server = Server()
     with started([server]):
-        async with opened(server.url, storage_retry_ms=200) as storage:
-            log = Log(storage, announcements := RedisAnnouncements(storage, Settings()), Settings())
-            topic = a_topic()
+        async with log_at(server, storage_retry_ms=200) as log:
             await put(log, topic, produced(0))
             server.stop()
             [sent] = log.submit([Append.of(topic, 0, produced(1))], acks=1, timeout_ms=5_000)
@@ -143,20 +124,11 @@ async def test_a_batch_that_may_be_stored_times_out() -> None:
             assert outcomes([await sent]) == [ErrorCode.REQUEST_TIMED_OUT]
             assert outcomes([await never]) in ([ErrorCode.NOT_LEADER_OR_FOLLOWER], [ErrorCode.REQUEST_TIMED_OUT])
             assert outcomes([await put(log, topic, produced(0), partition=2)]) == [ErrorCode.NOT_LEADER_OR_FOLLOWER]
-            await log.close()
-            await announcements.close()
 
 
-async def test_a_batch_that_was_stored_before_a_rejected_retry_times_out() -> None:
+async def test_a_batch_that_was_stored_before_a_rejected_retry_times_out(topic: Topic) -> None:
     with a_master() as (master, replica):
-        async with opened(master.url) as storage:
-            log = Log(
-                storage,
-                announcements := RedisAnnouncements(storage, Settings()),
-                Settings(),
-                copies=lambda topic, slot: 2,
-            )
-            topic = a_topic()
+        async with log_at(master, copies=2) as log:
             assert outcomes([await put(log, topic, produced(0), acks=-1)]) == [0]
             replica.stop()
             [sent] = log.submit([Append.of(topic, 0, produced(1))], acks=-1, timeout_ms=9_000)
@@ -166,16 +138,11 @@ async def test_a_batch_that_was_stored_before_a_rejected_retry_times_out() -> No
             await asyncio.to_thread(master.command, "CLIENT", "KILL", "TYPE", "normal")
             assert outcomes([await sent]) == [ErrorCode.REQUEST_TIMED_OUT]
             assert outcomes([await put(log, topic, produced(2), acks=-1)]) == [ErrorCode.NOT_ENOUGH_REPLICAS]
-            await log.close()
-            await announcements.close()
 
 
-async def test_a_batch_may_follow_one_that_a_failover_has_lost() -> None:
+async def test_a_batch_may_follow_one_that_a_failover_has_lost(topic: Topic) -> None:
     with a_master() as (master, replica):
-        async with opened(master.url) as storage:
-            announcements = RedisAnnouncements(storage, Settings())
-            log = Log(storage, announcements, Settings(), copies=lambda topic, slot: 2)
-            topic = a_topic()
+        async with log_at(master, copies=2) as log:
             await put(log, topic, produced(0), acks=-1)
             keys = log.partitions.get(topic, 0).keys
             had = {key: master.command("DUMP", key) for key in (keys.log, keys.state, keys.producers)}
@@ -186,15 +153,12 @@ async def test_a_batch_may_follow_one_that_a_failover_has_lost() -> None:
                 master.command("RESTORE", key, 0, value, "REPLACE")
             assert outcomes([await put(log, topic, produced(2))]) == [ErrorCode.NOT_LEADER_OR_FOLLOWER]
             assert outcomes([await put(log, topic, produced(n)) for n in (1, 2)]) == [1, 2]
-            await log.close()
-            await announcements.close()
 
 
 async def test_a_batch_may_follow_a_failed_one_even_if_its_reply_is_late(
-    log: Log, valkey: Server, monkeypatch: pytest.MonkeyPatch
+    topic: Topic, log: Log, valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(appends, "FAILED_S", 0.1)
-    topic = a_topic()
     await put(log, topic, produced(0))
     log._appends.failed(log.partitions.get(topic, 0))
     valkey.stop()
@@ -208,8 +172,7 @@ async def test_a_batch_may_follow_a_failed_one_even_if_its_reply_is_late(
     assert outcomes([await put(log, topic, produced(2))]) == [ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER]
 
 
-async def test_batches_keep_their_order_if_the_log_is_created_between_them(log: Log) -> None:
-    topic = a_topic()
+async def test_batches_keep_their_order_if_the_log_is_created_between_them(topic: Topic, log: Log) -> None:
     results = []
     for batch in map(produced, range(3)):
         results += log.submit([Append.of(topic, 0, batch)], acks=1, timeout_ms=5_000)
@@ -222,39 +185,32 @@ async def test_batches_keep_their_order_if_the_log_is_created_between_them(log: 
 
 
 async def test_batches_after_a_log_could_not_be_created_get_a_retriable_error(
-    storage: RedisStorage,
+    topic: Topic, storage: RedisStorage
 ) -> None:
     async def away(topic: Topic) -> bool:
         raise KafkaError(ErrorCode.NOT_LEADER_OR_FOLLOWER, "Redis is unreachable.")
 
-    log = Log(storage, announcements := RedisAnnouncements(storage, Settings()), Settings(), exists=away)
-    topic = a_topic()
-    assert outcomes([await put(log, topic, produced(0))]) == [ErrorCode.NOT_LEADER_OR_FOLLOWER]
-    await log.partitions.open(topic, 0)
-    assert outcomes([await put(log, topic, produced(1))]) == [ErrorCode.NOT_LEADER_OR_FOLLOWER]
-    assert outcomes([await put(log, topic, produced(n)) for n in (0, 1)]) == [0, 1]
-    await log.close()
-    await announcements.close()
+    async with log_on(storage, exists=away) as log:
+        assert outcomes([await put(log, topic, produced(0))]) == [ErrorCode.NOT_LEADER_OR_FOLLOWER]
+        await log.partitions.open(topic, 0)
+        assert outcomes([await put(log, topic, produced(1))]) == [ErrorCode.NOT_LEADER_OR_FOLLOWER]
+        assert outcomes([await put(log, topic, produced(n)) for n in (0, 1)]) == [0, 1]
 
 
 async def test_close_fails_batches_that_wait_to_be_sent_again(
-    log: Log, storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
+    topic: Topic, log: Log, storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic = a_topic()
     await put(log, topic, produced(0))
     monkeypatch.setattr(log._appends, "_send_early", lambda partition: None)
     waiting = asyncio.ensure_future(append_while_first_fails(storage, log, topic, produced(1), produced(2)))
-    async with asyncio.timeout(5):
-        while not log._appends._early:  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.01)
+    await until(lambda: log._appends._early)
     await log.close()
     assert outcomes(await waiting) == [1, ErrorCode.NOT_LEADER_OR_FOLLOWER]
 
 
 async def test_a_batch_may_follow_one_that_was_sent_to_a_worker_that_hangs(
-    log: Log, monkeypatch: pytest.MonkeyPatch
+    topic: Topic, log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic = a_topic()
     await put(log, topic, produced(0))
     assert outcomes([await put(log, topic, produced(2))]) == [ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER]
     log.worker_gone()

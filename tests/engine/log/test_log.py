@@ -5,67 +5,30 @@ from __future__ import annotations
 import asyncio
 import re
 import uuid
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Log, Read, ReadResult, values
 from redbroker.engine.log.partition import LogState, Partition
-from redbroker.engine.redis.announcements import RedisAnnouncements
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.slots import key_slot
 from redbroker.errors import ErrorCode, KafkaError
-from redbroker.wire.records import Record, build_batch, iter_records, with_offset
+from redbroker.wire.records import iter_records, with_offset
+from tests.engine.log.logs import a_batch, a_topic, calls, get, log_at, log_on, put
 from tests.support.clusters import Cluster
+from tests.support.errors import code_of
 from tests.support.servers import Server
 from tests.support.storages import on_masters, opened
 
-pytestmark = pytest.mark.anyio
+
+async def fail_over(storage: RedisStorage) -> None:
+    """Change partition 0 as if another master had written it."""
+    await storage.call(b"x", "HSET", "rb:{orders:0}:state", "rid", "0" * 40)
 
 
-def a_topic(name: str = "orders", partitions: int = 4) -> Topic:
-    return Topic(name, uuid.uuid4(), partitions, {}, 1_700_000_000_000)
-
-
-def a_batch(count: int = 1, *, size: int = 20, time: int = 1000, step: int = 1, **producer: Any) -> bytes:
-    records = [Record(i, time + i * step, b"key%d" % i, bytes(size), []) for i in range(count)]
-    return build_batch(records, **producer)
-
-
-@pytest.fixture
-async def storage(valkey: Any) -> AsyncIterator[RedisStorage]:
-    storage = await RedisStorage.open(Settings(storage_url=valkey.url))
-    yield storage
-    await storage.close()
-
-
-@pytest.fixture
-async def log(storage: RedisStorage) -> AsyncIterator[Log]:
-    settings = Settings()
-    announcements = RedisAnnouncements(storage, settings)
-    log = Log(storage, announcements, settings)
-    yield log
-    await log.close()
-    await announcements.close()
-
-
-async def put(log: Log, topic: Topic, batch: bytes, partition: int = 0, acks: int = 1) -> Appended | KafkaError:
-    [result] = await log.append([Append.of(topic, partition, batch)], acks=acks, timeout_ms=1000)
-    return result
-
-
-async def get(
-    log: Log, topic: Topic, offset: int, max_bytes: int = 1 << 20, partition: int = 0, epoch: int = -1
-) -> Any:
-    [result] = await log.read([Read(topic, partition, offset, max_bytes, epoch)], max_bytes=max_bytes)
-    return result
-
-
-async def test_offsets_have_no_gaps_and_a_read_returns_the_batches_unchanged(log: Log) -> None:
-    topic = a_topic()
+async def test_offsets_have_no_gaps_and_a_read_returns_the_batches_unchanged(topic: Topic, log: Log) -> None:
     batches = [a_batch(count) for count in (1, 10, 3)]
     results = [await put(log, topic, batch) for batch in batches]
     assert [result.base_offset for result in results if isinstance(result, Appended)] == [0, 1, 11]
@@ -76,63 +39,54 @@ async def test_offsets_have_no_gaps_and_a_read_returns_the_batches_unchanged(log
 
 
 async def test_partitions_are_grouped_by_their_master(cluster: Cluster) -> None:
-    settings = Settings(storage_url=cluster.url)
-    storage = await RedisStorage.open(settings)
-    announcements = RedisAnnouncements(storage, settings)
-    log = Log(storage, announcements, settings)
-    topic = a_topic(partitions=20)
-    partitions = [(topic, number) for number in range(20)]
-    groups = log.by_master(partitions)
-    masters = [{cluster.master_of(key_slot(b"rb:{orders:%d}:log" % number)) for _, number in group} for group in groups]
-    assert len(groups) == 3
-    assert [len(master) for master in masters] == [1, 1, 1]
-    assert sorted((each for group in groups for each in group), key=lambda each: each[1]) == partitions
-    await log.close()
-    await announcements.close()
-    await storage.close()
+    async with log_at(cluster) as log:
+        topic = a_topic(partitions=20)
+        partitions = [(topic, number) for number in range(20)]
+        groups = log.by_master(partitions)
+        masters = [
+            {cluster.master_of(key_slot(b"rb:{orders:%d}:log" % number)) for _, number in group} for group in groups
+        ]
+        assert len(groups) == 3
+        assert [len(master) for master in masters] == [1, 1, 1]
+        assert sorted((each for group in groups for each in group), key=lambda each: each[1]) == partitions
 
 
 async def test_leader_epochs_of_many_partitions_are_read_with_one_call_to_each_master(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settings = Settings(storage_url=cluster.url, key_prefix=f"t{uuid.uuid4().hex[:12]}")
-    storage = await RedisStorage.open(settings)
-    announcements = RedisAnnouncements(storage, settings)
-    log = Log(storage, announcements, settings)
-    topics = [a_topic("orders", 12), a_topic("flights", 3)]
-    partitions = [(topic, number) for topic in topics for number in range(topic.partitions)]
-    for topic in topics[:1]:
-        await log.open_partitions(topic)
-    state = log.partitions.get(topics[0], 5).keys.state
-    await storage.call(state, "HSET", state, "rid", "another master", "epoch", 7)
-    asked: list[tuple[Topic, int]] = []
-    bounds = log.bounds
+    async with opened(cluster.url, key_prefix=f"t{uuid.uuid4().hex[:12]}") as storage, log_on(storage) as log:
+        topics = [a_topic("orders", 12), a_topic("flights", 3)]
+        partitions = [(topic, number) for topic in topics for number in range(topic.partitions)]
+        for topic in topics[:1]:
+            await log.open_partitions(topic)
+        state = log.partitions.get(topics[0], 5).keys.state
+        await storage.call(state, "HSET", state, "rid", "another master", "epoch", 7)
+        asked: list[tuple[Topic, int]] = []
+        bounds = log.bounds
 
-    async def slowly(partitions: Any) -> Any:
-        asked.extend(partitions)
-        return await bounds(partitions)
+        async def slowly(partitions: Any) -> Any:
+            asked.extend(partitions)
+            return await bounds(partitions)
 
-    monkeypatch.setattr(log, "bounds", slowly)
-    groups = log.by_master(partitions)
-    assert len(groups) == 3
-    for turn in range(2):
-        found = {
-            each: epoch for group in groups for each, epoch in zip(group, await log.leader_epochs(group), strict=True)
-        }
-        expected = [each.leader_epoch for each in await bounds(partitions)]
-        assert [found[each] for each in partitions] == expected
-        assert found[topics[0], 0] == 1
-        assert found[topics[0], 5] > 7, "a failover begins a new leader epoch"
-        new = {(topics[0], 5), *((topics[1], number) for number in range(3))}
-        assert set(asked) == (new if turn == 0 else set()), "only these need a call of their own"
-        asked.clear()
-    await log.close()
-    await announcements.close()
-    await storage.close()
+        monkeypatch.setattr(log, "bounds", slowly)
+        groups = log.by_master(partitions)
+        assert len(groups) == 3
+        for turn in range(2):
+            found = {
+                each: epoch
+                for group in groups
+                for each, epoch in zip(group, await log.leader_epochs(group), strict=True)
+            }
+            expected = [each.leader_epoch for each in await bounds(partitions)]
+            assert [found[each] for each in partitions] == expected
+            assert found[topics[0], 0] == 1
+            assert found[topics[0], 5] > 7, "a failover begins a new leader epoch"
+            new = {(topics[0], 5), *((topics[1], number) for number in range(3))}
+            assert set(asked) == (new if turn == 0 else set()), "only these need a call of their own"
+            asked.clear()
 
 
-async def test_a_read_from_inside_a_batch_returns_the_whole_batch(log: Log) -> None:
-    topic = a_topic()
+async def test_a_read_from_inside_a_batch_returns_the_whole_batch(topic: Topic, log: Log) -> None:
     await put(log, topic, a_batch(10))
     await put(log, topic, a_batch(10))
     result = await get(log, topic, 13)
@@ -140,37 +94,27 @@ async def test_a_read_from_inside_a_batch_returns_the_whole_batch(log: Log) -> N
 
 
 async def test_batches_submitted_together_share_a_script_call_and_keep_their_order(
-    log: Log, storage: RedisStorage
+    topic: Topic, log: Log, valkey: Server
 ) -> None:
-    topic = a_topic()
     await put(log, topic, a_batch())
-    [(_, before)] = await on_masters(storage, "INFO", "commandstats")
+    before = calls(valkey, "evalsha")
     results = await asyncio.gather(*(put(log, topic, a_batch(i + 1)) for i in range(50)))
-    [(_, after)] = await on_masters(storage, "INFO", "commandstats")
     assert [result.base_offset for result in results] == [1 + i * (i + 1) // 2 for i in range(50)]
-    assert calls(after, b"evalsha") - calls(before, b"evalsha") == 1
+    assert calls(valkey, "evalsha") == before + 1
 
 
-def calls(stats: bytes, command: bytes) -> int:
-    line = next((line for line in stats.splitlines() if line.startswith(b"cmdstat_" + command + b":")), b"calls=0,")
-    return int(line.split(b"calls=")[1].split(b",")[0])
-
-
-async def test_a_duplicate_batch_returns_the_offset_of_the_first(log: Log) -> None:
-    topic = a_topic()
+async def test_a_duplicate_batch_returns_the_offset_of_the_first(topic: Topic, log: Log) -> None:
     sent = [a_batch(2, producer_id=7, producer_epoch=0, base_sequence=i * 2) for i in range(7)]
     first = [await put(log, topic, batch) for batch in sent]
     again = [await put(log, topic, batch) for batch in sent[2:]]
     assert [a.base_offset for a in again] == [a.base_offset for a in first[2:]]  # type: ignore[union-attr]
     assert all(a.duplicate for a in again)  # type: ignore[union-attr]
     too_old = await put(log, topic, sent[1])
-    assert isinstance(too_old, KafkaError)
-    assert too_old.code == ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
+    assert code_of(too_old) is ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
     assert (await get(log, topic, 0)).high_watermark == 14
 
 
-async def test_a_duplicate_still_writes_so_that_wait_covers_it(log: Log, storage: RedisStorage) -> None:
-    topic = a_topic()
+async def test_a_duplicate_still_writes_so_that_wait_covers_it(topic: Topic, log: Log, storage: RedisStorage) -> None:
     batch = a_batch(producer_id=7, producer_epoch=0, base_sequence=0)
     await put(log, topic, batch)
     [(_, before)] = await on_masters(storage, "INFO", "replication")
@@ -179,8 +123,7 @@ async def test_a_duplicate_still_writes_so_that_wait_covers_it(log: Log, storage
     assert b"master_repl_offset" in before
 
 
-async def test_sequence_numbers_wrap_to_zero_at_two_to_the_31(log: Log) -> None:
-    topic = a_topic()
+async def test_sequence_numbers_wrap_to_zero_at_two_to_the_31(topic: Topic, log: Log) -> None:
     top = 2**31 - 2
     for first, count, expected in ((top, 1, 0), (top + 1, 3, 1), (2, 1, 4)):
         result = await put(log, topic, a_batch(count, producer_id=9, producer_epoch=0, base_sequence=first))
@@ -188,9 +131,7 @@ async def test_sequence_numbers_wrap_to_zero_at_two_to_the_31(log: Log) -> None:
         assert result.base_offset == expected
 
 
-async def test_a_sequence_gap_and_an_old_producer_epoch_are_rejected(log: Log) -> None:
-    topic = a_topic()
-
+async def test_a_sequence_gap_and_an_old_producer_epoch_are_rejected(topic: Topic, log: Log) -> None:
     async def code(epoch: int, sequence: int) -> ErrorCode | None:
         result = await put(log, topic, a_batch(producer_id=5, producer_epoch=epoch, base_sequence=sequence))
         return result.code if isinstance(result, KafkaError) else None
@@ -204,8 +145,7 @@ async def test_a_sequence_gap_and_an_old_producer_epoch_are_rejected(log: Log) -
     assert (await get(log, topic, 0)).high_watermark == 2
 
 
-async def test_a_negative_producer_id_counts_as_no_producer(log: Log) -> None:
-    topic = a_topic()
+async def test_a_negative_producer_id_counts_as_no_producer(topic: Topic, log: Log) -> None:
     odd = a_batch(producer_id=-(2**40), producer_epoch=-1, base_sequence=-1)
     for first_offset in (0, 2, 4):
         batches = [a_batch(), odd]
@@ -213,8 +153,7 @@ async def test_a_negative_producer_id_counts_as_no_producer(log: Log) -> None:
         assert [result.base_offset for result in results] == [first_offset, first_offset + 1]  # type: ignore[union-attr]
 
 
-async def test_a_rejected_batch_does_not_affect_other_batches_of_the_call(log: Log) -> None:
-    topic = a_topic()
+async def test_a_rejected_batch_does_not_affect_other_batches_of_the_call(topic: Topic, log: Log) -> None:
     good, bad = a_batch(2), a_batch(1, producer_id=5, producer_epoch=0, base_sequence=0)
     await put(log, topic, bad)
     gap = a_batch(1, producer_id=5, producer_epoch=0, base_sequence=5)
@@ -229,30 +168,21 @@ async def test_a_rejected_batch_does_not_affect_other_batches_of_the_call(log: L
     ]
 
 
-async def test_at_most_producers_max_producers_are_stored(valkey: Any) -> None:
-    storage = await RedisStorage.open(Settings(storage_url=valkey.url))
-    settings = Settings(producers_max=20)
-    announcements = RedisAnnouncements(storage, settings)
-    log = Log(storage, announcements, settings)
-    topic = a_topic()
-    for producer in range(60):
-        await put(log, topic, a_batch(producer_id=producer, producer_epoch=0, base_sequence=0))
-    assert await storage.call(b"x", "HLEN", "rb:{orders:0}:producers") <= 20
-    await log.close()
-    await announcements.close()
-    await storage.close()
+async def test_at_most_producers_max_producers_are_stored(valkey: Server, topic: Topic) -> None:
+    async with log_at(valkey, producers_max=20) as log:
+        for producer in range(60):
+            await put(log, topic, a_batch(producer_id=producer, producer_epoch=0, base_sequence=0))
+    assert 0 < valkey.command("HLEN", "rb:{orders:0}:producers") <= 20
 
 
-async def test_a_batch_larger_than_max_bytes_is_returned_alone(log: Log) -> None:
-    topic = a_topic()
+async def test_a_batch_larger_than_max_bytes_is_returned_alone(topic: Topic, log: Log) -> None:
     await put(log, topic, a_batch(1, size=5000))
     await put(log, topic, a_batch(1, size=5000))
     result = await get(log, topic, 0, max_bytes=100)
     assert [stored.base_offset for stored in result.batches] == [0]
 
 
-async def test_reads_with_a_limit_return_all_batches_in_order(log: Log) -> None:
-    topic = a_topic()
+async def test_reads_with_a_limit_return_all_batches_in_order(topic: Topic, log: Log) -> None:
     for size in (50, 3000, 100, 100, 9000, 50, 50) * 20:
         await put(log, topic, a_batch(1, size=size))
     offset, seen = 0, []
@@ -264,15 +194,13 @@ async def test_reads_with_a_limit_return_all_batches_in_order(log: Log) -> None:
     assert seen == list(range(140))
 
 
-async def test_a_read_of_many_small_batches_uses_its_whole_limit(log: Log) -> None:
-    topic = a_topic()
+async def test_a_read_of_many_small_batches_uses_its_whole_limit(topic: Topic, log: Log) -> None:
     await asyncio.gather(*(put(log, topic, a_batch()) for _ in range(3000)))
     result = await get(log, topic, 0, max_bytes=100_000)
     assert 99_000 < result.nbytes <= 100_000
 
 
-async def test_max_bytes_limits_all_partitions_together(log: Log) -> None:
-    topic = a_topic()
+async def test_max_bytes_limits_all_partitions_together(topic: Topic, log: Log) -> None:
     for partition in range(4):
         for _ in range(10):
             await put(log, topic, a_batch(1, size=1000), partition)
@@ -303,8 +231,7 @@ async def test_only_the_first_partition_with_records_may_exceed_max_bytes(log: L
 @pytest.mark.parametrize(
     ("offset", "ok"), [(-1, False), (0, False), (4, False), (5, True), (9, True), (10, True), (11, False)]
 )
-async def test_an_offset_outside_the_log_is_out_of_range(log: Log, offset: int, ok: bool) -> None:
-    topic = a_topic()
+async def test_an_offset_outside_the_log_is_out_of_range(topic: Topic, log: Log, offset: int, ok: bool) -> None:
     for _ in range(10):
         await put(log, topic, a_batch())
     assert await log.trim([(topic, 0, 5)]) == [5]
@@ -312,8 +239,9 @@ async def test_an_offset_outside_the_log_is_out_of_range(log: Log, offset: int, 
     assert isinstance(result, ReadResult) if ok else result.code == ErrorCode.OFFSET_OUT_OF_RANGE
 
 
-async def test_trim_keeps_the_batch_with_the_new_log_start_offset(log: Log, storage: RedisStorage) -> None:
-    topic = a_topic()
+async def test_trim_keeps_the_batch_with_the_new_log_start_offset(
+    topic: Topic, log: Log, storage: RedisStorage
+) -> None:
     for _ in range(300):
         await put(log, topic, a_batch(10))
     assert await log.trim([(topic, 0, 2505)]) == [2505]
@@ -328,15 +256,13 @@ async def test_trim_keeps_the_batch_with_the_new_log_start_offset(log: Log, stor
     assert await log.trim([(topic, 0, -1)]) == [3000]
     assert await storage.call(b"x", "XLEN", "rb:{orders:0}:log") == 0
     [beyond] = await log.trim([(topic, 0, 3001)])
-    assert isinstance(beyond, KafkaError)
-    assert beyond.code == ErrorCode.OFFSET_OUT_OF_RANGE
+    assert code_of(beyond) is ErrorCode.OFFSET_OUT_OF_RANGE
     [bounds] = await log.bounds([(topic, 0)])
     assert isinstance(bounds, Bounds)
     assert bounds.nbytes == 0
 
 
-async def test_find_time_finds_a_record_inside_a_batch(log: Log) -> None:
-    topic = a_topic()
+async def test_find_time_finds_a_record_inside_a_batch(topic: Topic, log: Log) -> None:
     for i in range(200):
         await put(log, topic, a_batch(5, time=1000 + i * 100, step=10, codec="gzip" if i % 2 else "none"))
     wants = [(topic, 0, t) for t in (0, 1000, 1011, 1040, 1041, 10_020, 20_940, 20_941)]
@@ -353,43 +279,30 @@ async def test_find_time_finds_a_record_inside_a_batch(log: Log) -> None:
     ]
 
 
-async def test_find_time_returns_the_lowest_offset_if_timestamps_are_not_in_order(log: Log) -> None:
-    topic = a_topic()
+async def test_find_time_returns_the_lowest_offset_if_timestamps_are_not_in_order(topic: Topic, log: Log) -> None:
     for i in range(300):
         await put(log, topic, a_batch(1, time=5000 if i == 150 else 1000 + i))
-    assert [f and f[0] for f in await log.find_time([(topic, 0, 1150), (topic, 0, 1151), (topic, 0, 5001)])] == [  # type: ignore[index]
-        150,
-        150,
-        None,
-    ]
+
+    async def offsets(*times: int) -> list[Any]:
+        return [found and found[0] for found in await log.find_time([(topic, 0, time) for time in times])]  # type: ignore[index]
+
+    assert await offsets(1150, 1151, 5001) == [150, 150, None]
     await log.trim([(topic, 0, 200)])
-    assert [f and f[0] for f in await log.find_time([(topic, 0, 1000), (topic, 0, 1250), (topic, 0, 1300)])] == [  # type: ignore[index]
-        200,
-        250,
-        None,
-    ]
+    assert await offsets(1000, 1250, 1300) == [200, 250, None]
 
 
-async def test_find_max_time_works_after_a_trim(log: Log) -> None:
-    topic = a_topic()
+async def test_find_max_time_works_after_a_trim(topic: Topic, log: Log) -> None:
     assert await log.find_max_time([(topic, 0)]) == [None]
     for i in range(100):
         await put(log, topic, a_batch(3, time=9000 if i == 50 else 1000 + i, step=-1))
-    [found] = await log.find_max_time([(topic, 0)])
-    assert found is not None
-    assert found[:2] == (150, 9000)  # type: ignore[index]
-    await log.trim([(topic, 0, 151)])
-    [found] = await log.find_max_time([(topic, 0)])
-    assert found is not None
-    assert found[:2] == (151, 8999)  # type: ignore[index]
-    await log.trim([(topic, 0, 153)])
-    [found] = await log.find_max_time([(topic, 0)])
-    assert found is not None
-    assert found[:2] == (297, 1099)  # type: ignore[index]
+    for start, expected in ((0, (150, 9000)), (151, (151, 8999)), (153, (297, 1099))):
+        if start:
+            await log.trim([(topic, 0, start)])
+        [found] = await log.find_max_time([(topic, 0)])
+        assert isinstance(found, tuple) and found[:2] == expected
 
 
-async def test_find_max_time_ignores_records_before_the_log_start_offset(log: Log) -> None:
-    topic = a_topic()
+async def test_find_max_time_ignores_records_before_the_log_start_offset(topic: Topic, log: Log) -> None:
     await log.open_partitions(topic)
     await put(log, topic, a_batch(5, time=2000, step=-10))
     await put(log, topic, a_batch(5, time=1900, step=20))
@@ -405,7 +318,7 @@ async def test_a_leader_epoch_that_two_masters_used_does_not_confuse_readers(log
         await put(log, topic, a_batch())
     keys = [stem + name for name in ("log", "state", "epochs")]
     copies = [await storage.call(b"x", "DUMP", key) for key in keys]
-    await storage.call(b"x", "HSET", stem + "state", "rid", "0" * 40)  # as if another master had written it
+    await fail_over(storage)
     lost = await put(log, topic, a_batch())
     assert isinstance(lost, Appended) and (await get(log, topic, 2)).nbytes
     for key, copy in zip(keys, copies, strict=True):  # this master failed; the next one used the same epoch later
@@ -421,13 +334,12 @@ async def test_a_leader_epoch_that_two_masters_used_does_not_confuse_readers(log
     ]
 
 
-async def test_a_new_replication_id_starts_a_new_leader_epoch(log: Log, storage: RedisStorage) -> None:
-    topic = a_topic()
+async def test_a_new_replication_id_starts_a_new_leader_epoch(topic: Topic, log: Log, storage: RedisStorage) -> None:
     await log.open_partitions(topic)
     first = await put(log, topic, a_batch(3))
     assert isinstance(first, Appended)
     assert first.leader_epoch == 1
-    await storage.call(b"x", "HSET", "rb:{orders:0}:state", "rid", "0" * 40)  # as if another master had written it
+    await fail_over(storage)
     result = await get(log, topic, 0, epoch=-1)
     bumped = result.leader_epoch
     assert bumped > 10_000_000
@@ -451,36 +363,32 @@ async def test_a_new_replication_id_starts_a_new_leader_epoch(log: Log, storage:
     ]
 
 
-async def test_epoch_end_knows_an_epoch_whose_records_are_trimmed(log: Log, storage: RedisStorage) -> None:
-    topic = a_topic()
+async def test_epoch_end_knows_an_epoch_whose_records_are_trimmed(
+    topic: Topic, log: Log, storage: RedisStorage
+) -> None:
     await put(log, topic, a_batch(3))
-    await storage.call(b"x", "HSET", "rb:{orders:0}:state", "rid", "0" * 40)  # as if another master had written it
+    await fail_over(storage)
     bumped = (await get(log, topic, 3)).leader_epoch
     assert await log.trim([(topic, 0, 3)]) == [3]
     assert await log.epoch_end([(topic, 0, 1)]) == [EpochEnd(1, 3, bumped)]
 
 
-async def test_a_new_worker_reads_records_of_old_leader_epochs(log: Log, storage: RedisStorage) -> None:
-    topic = a_topic()
+async def test_a_new_worker_reads_records_of_old_leader_epochs(topic: Topic, log: Log, storage: RedisStorage) -> None:
     for _ in range(4):
         await put(log, topic, a_batch(3))
-        await storage.call(b"x", "HSET", "rb:{orders:0}:state", "rid", "0" * 40)
-    announcements = RedisAnnouncements(storage, Settings())
-    other = Log(storage, announcements, Settings())
-    for offset in (10, 4, 0, 7):
-        result = await get(other, topic, offset)
-        assert result.batches[0].base_offset == offset // 3 * 3
-        assert result.batches[-1].base_offset == 9
-    await other.close()
-    await announcements.close()
+        await fail_over(storage)
+    async with log_on(storage) as other:
+        for offset in (10, 4, 0, 7):
+            result = await get(other, topic, offset)
+            assert result.batches[0].base_offset == offset // 3 * 3
+            assert result.batches[-1].base_offset == 9
 
 
 async def test_a_topic_that_is_deleted_during_a_read_is_unknown(
-    log: Log, storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
+    topic: Topic, log: Log, storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic = a_topic()
     await put(log, topic, a_batch(3))
-    await storage.call(b"x", "HSET", "rb:{orders:0}:state", "rid", "0" * 40)
+    await fail_over(storage)
     await put(log, topic, a_batch(3))
     read_state = log.partitions.state
 
@@ -494,9 +402,8 @@ async def test_a_topic_that_is_deleted_during_a_read_is_unknown(
 
 
 async def test_a_failover_between_two_requests_of_a_read_hides_no_record(
-    log: Log, storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
+    topic: Topic, log: Log, storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic = a_topic()
     await log.open_partitions(topic)
     await put(log, topic, a_batch(), 1)  # and never read
     await put(log, topic, a_batch())
@@ -508,7 +415,7 @@ async def test_a_failover_between_two_requests_of_a_read_hides_no_record(
         """While the epochs of partition 1 are loaded, partition 0 has a failover, and another read notices it."""
         monkeypatch.setattr(log.partitions, "load_epochs", load_epochs)
         await load_epochs(partition, offset, fail_fast)
-        await storage.call(b"x", "HSET", "rb:{orders:0}:state", "rid", "0" * 40)
+        await fail_over(storage)
         assert isinstance(await put(log, topic, a_batch()), Appended)
         assert len((await get(log, topic, 2)).batches) == 1
 
@@ -519,8 +426,7 @@ async def test_a_failover_between_two_requests_of_a_read_hides_no_record(
     assert [stored.base_offset for stored in other.batches] == [0]
 
 
-async def test_an_append_wakes_a_waiting_reader(log: Log) -> None:
-    topic = a_topic()
+async def test_an_append_wakes_a_waiting_reader(topic: Topic, log: Log) -> None:
     await put(log, topic, a_batch())
     read = Read(topic, 0, 1, 1000)
 
@@ -546,13 +452,11 @@ async def test_a_topic_that_is_created_again_has_an_empty_log(log: Log, storage:
     new = Topic("orders", uuid.uuid4(), 4, {}, old.created_ms + 1000)
     await log.drop_partitions(old)
     gone = await put(log, old, a_batch())
-    assert isinstance(gone, KafkaError)
-    assert gone.code == ErrorCode.UNKNOWN_TOPIC_ID
+    assert code_of(gone) is ErrorCode.UNKNOWN_TOPIC_ID
     assert await storage.call(b"x", "EXISTS", "rb:{orders:0}:log") == 0
     await log.open_partitions(new)
     stale = await put(log, old, a_batch())
-    assert isinstance(stale, KafkaError)
-    assert stale.code == ErrorCode.UNKNOWN_TOPIC_ID
+    assert code_of(stale) is ErrorCode.UNKNOWN_TOPIC_ID
     assert (await put(log, new, a_batch())).base_offset == 0  # type: ignore[union-attr]
     await log.drop_partitions(old)
     assert (await get(log, new, 0)).high_watermark == 1
@@ -573,8 +477,7 @@ async def test_producers_of_a_deleted_topic_are_stored_under_names_that_older_wo
         await log.drop_partitions(topic)
 
 
-async def test_a_lost_log_starts_again_in_a_new_leader_epoch(log: Log, storage: RedisStorage) -> None:
-    topic = a_topic()
+async def test_a_lost_log_starts_again_in_a_new_leader_epoch(topic: Topic, log: Log, storage: RedisStorage) -> None:
     await log.open_partitions(topic)
     assert (await put(log, topic, a_batch(5))).leader_epoch == 1  # type: ignore[union-attr]
     names = ("log", "state", "epochs", "producers", "times")
@@ -591,17 +494,13 @@ async def test_the_log_of_a_deleted_topic_is_not_created_again(storage: RedisSto
     async def exists(topic: Topic) -> bool:
         return False
 
-    announcements = RedisAnnouncements(storage, Settings())
-    log = Log(storage, announcements, Settings(), exists=exists)
-    result = await put(log, a_topic(), a_batch())
-    assert isinstance(result, KafkaError)
-    assert result.code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-    assert (await get(log, a_topic(), 0)).code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-    await log.close()
-    await announcements.close()
+    async with log_on(storage, exists=exists) as log:
+        result = await put(log, a_topic(), a_batch())
+        assert code_of(result) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        assert (await get(log, a_topic(), 0)).code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
-async def test_batches_keep_their_order_while_the_log_is_created(storage: RedisStorage) -> None:
+async def test_batches_keep_their_order_while_the_log_is_created(topic: Topic, storage: RedisStorage) -> None:
     called, proceed = asyncio.Event(), asyncio.Event()
 
     async def exists(topic: Topic) -> bool:
@@ -609,36 +508,26 @@ async def test_batches_keep_their_order_while_the_log_is_created(storage: RedisS
         await proceed.wait()
         return True
 
-    announcements = RedisAnnouncements(storage, Settings())
-    log = Log(storage, announcements, Settings(), exists=exists)
-    topic = a_topic()
-    batches = [a_batch(producer_id=9, producer_epoch=0, base_sequence=n) for n in range(5)]
-    puts = [asyncio.ensure_future(put(log, topic, batches[0]))]
-    await called.wait()
-    await log.open_partitions(topic)  # as another worker may do
-    puts += [asyncio.ensure_future(put(log, topic, batch)) for batch in batches[1:]]
-    await asyncio.sleep(0.05)
-    proceed.set()
-    assert [put.base_offset for put in await asyncio.gather(*puts)] == [0, 1, 2, 3, 4]  # type: ignore[union-attr]
-    await log.close()
-    await announcements.close()
+    async with log_on(storage, exists=exists) as log:
+        batches = [a_batch(producer_id=9, producer_epoch=0, base_sequence=n) for n in range(5)]
+        puts = [asyncio.ensure_future(put(log, topic, batches[0]))]
+        await called.wait()
+        await log.open_partitions(topic)  # as another worker may do
+        puts += [asyncio.ensure_future(put(log, topic, batch)) for batch in batches[1:]]
+        await asyncio.sleep(0.05)
+        proceed.set()
+        assert [put.base_offset for put in await asyncio.gather(*puts)] == [0, 1, 2, 3, 4]  # type: ignore[union-attr]
 
 
-async def test_acks_all_without_enough_replicas_stores_nothing(storage: RedisStorage) -> None:
-    announcements = RedisAnnouncements(storage, Settings())
-    log = Log(storage, announcements, Settings(), copies=lambda topic, slot: 2)
-    topic = a_topic()
-    result = await put(log, topic, a_batch(), acks=-1)
-    assert isinstance(result, KafkaError)
-    assert result.code == ErrorCode.NOT_ENOUGH_REPLICAS
-    assert (await get(log, topic, 0)).high_watermark == 0
-    assert isinstance(await put(log, topic, a_batch(), acks=1), Appended)
-    await log.close()
-    await announcements.close()
+async def test_acks_all_without_enough_replicas_stores_nothing(topic: Topic, storage: RedisStorage) -> None:
+    async with log_on(storage, copies=lambda topic, slot: 2) as log:
+        result = await put(log, topic, a_batch(), acks=-1)
+        assert code_of(result) is ErrorCode.NOT_ENOUGH_REPLICAS
+        assert (await get(log, topic, 0)).high_watermark == 0
+        assert isinstance(await put(log, topic, a_batch(), acks=1), Appended)
 
 
-async def test_batches_that_were_read_can_be_decoded(log: Log) -> None:
-    topic = a_topic()
+async def test_batches_that_were_read_can_be_decoded(topic: Topic, log: Log) -> None:
     await put(log, topic, a_batch(4))
     await put(log, topic, a_batch(4, codec="zstd"))
     result = await get(log, topic, 0)
@@ -664,41 +553,32 @@ async def test_an_entry_in_a_form_of_a_later_version_is_an_error(storage: RedisS
         found = await get(log, topic, 0)
         assert [each.batch for each in found.batches] == [first]
         for error in (await get(log, topic, 2), *await log.find_time([(topic, 0, 5_001)])):
-            assert isinstance(error, KafkaError)
-            assert error.code is ErrorCode.KAFKA_STORAGE_ERROR
+            assert code_of(error) is ErrorCode.KAFKA_STORAGE_ERROR
             assert "records at offset 4 in a form that this one cannot read. fix: update" in error.message
 
 
-async def test_a_reader_at_the_end_sends_no_request_and_misses_no_record(valkey: Any) -> None:
+async def test_a_reader_at_the_end_sends_no_request_and_misses_no_record(topic: Topic, valkey: Any) -> None:
     """The readers of one worker must also get what another one appends."""
-    settings = Settings(storage_url=valkey.url)
-    storages = [await RedisStorage.open(settings) for _ in range(2)]
-    announcers = [RedisAnnouncements(storage, settings) for storage in storages]
-    here, there = (
-        Log(storage, announcements, settings) for storage, announcements in zip(storages, announcers, strict=True)
-    )
-    topic = a_topic()
-    offset, quiet = 0, 0
-    for round_number in range(60):
-        read = Read(topic, 0, offset, 1 << 20)
-        before = calls((await on_masters(storages[1], "INFO", "commandstats"))[0][1], b"evalsha")
-        [result] = await here.read([read], max_bytes=1 << 20, allow_cached=True)
-        after = calls((await on_masters(storages[1], "INFO", "commandstats"))[0][1], b"evalsha")
-        assert isinstance(result, ReadResult)
-        assert result.high_watermark == offset, "only records without an announcement may be missing"
-        quiet += after == before
-        appended = asyncio.ensure_future(put(there if round_number % 2 else here, topic, a_batch(round_number % 3 + 1)))
-        while not result.batches:
-            assert await here.wait([(read, result)], 1, 2.0)
-            [result] = await here.read([read], max_bytes=1 << 20)
+    async with log_at(valkey) as here, log_at(valkey) as there:
+        offset, quiet = 0, 0
+        for round_number in range(60):
+            read = Read(topic, 0, offset, 1 << 20)
+            before = calls(valkey, "evalsha")
+            [result] = await here.read([read], max_bytes=1 << 20, allow_cached=True)
+            after = calls(valkey, "evalsha")
             assert isinstance(result, ReadResult)
-        await appended
-        offset = result.high_watermark
-    assert quiet > 50
-    for log, announcements, storage in zip((here, there), announcers, storages, strict=True):
-        await log.close()
-        await announcements.close()
-        await storage.close()
+            assert result.high_watermark == offset, "only records without an announcement may be missing"
+            quiet += after == before
+            appended = asyncio.ensure_future(
+                put(there if round_number % 2 else here, topic, a_batch(round_number % 3 + 1))
+            )
+            while not result.batches:
+                assert await here.wait([(read, result)], 1, 2.0)
+                [result] = await here.read([read], max_bytes=1 << 20)
+                assert isinstance(result, ReadResult)
+            await appended
+            offset = result.high_watermark
+        assert quiet > 50
 
 
 @pytest.mark.parametrize("kind", ["valkey", "redis7"])
@@ -711,10 +591,7 @@ async def test_memory_matches_what_redis_uses(
     """Small records before large ones, large ones before small ones, and more nodes than are sampled."""
     used: Server = request.getfixturevalue(kind)  # its memory still changes after other tests
     with Server(binary=used.binary) as server:
-        async with opened(server.url) as storage:
-            settings = Settings()
-            announcements = RedisAnnouncements(storage, settings)
-            log = Log(storage, announcements, settings)
+        async with log_at(server) as log:
             topic = a_topic(partitions=1)
             await put(log, topic, a_batch())
             before = used_memory(server)
@@ -725,8 +602,6 @@ async def test_memory_matches_what_redis_uses(
                     await log.append([append] * 10, acks=1, timeout_ms=5_000)
             [nbytes] = await log.memory(topic)
             assert nbytes == pytest.approx(used_memory(server) - before, rel=0.1)
-            await log.close()
-            await announcements.close()
 
 
 def used_memory(server: Server) -> int:

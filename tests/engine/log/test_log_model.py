@@ -17,6 +17,7 @@ from redbroker.engine.redis.announcements import RedisAnnouncements
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import Record, build_batch
+from tests.support.errors import code_of
 
 PRODUCERS = (1, 2, 2**62 + 1)
 
@@ -105,8 +106,7 @@ class LogModel(RuleBasedStateMachine):
             assert isinstance(result, Appended)
             assert (result.base_offset, result.duplicate) == (base, True)
         else:
-            assert isinstance(result, KafkaError)
-            assert result.code == ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
+            assert code_of(result) is ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
 
     @rule(share=st.floats(0, 1))
     def trim(self, share: float) -> None:

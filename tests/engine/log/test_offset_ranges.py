@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import random
 
-import pytest
-
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.log.offset_ranges import OffsetRanges, load_resent, save_resent
-from tests.support.servers import Server
 
 
 def test_offsets_are_joined_to_ranges_in_any_order() -> None:
@@ -28,15 +24,13 @@ def test_offsets_are_joined_to_ranges_in_any_order() -> None:
         assert all(int(word.partition("-")[2]) >= 12 for word in str(resent).split())
 
 
-@pytest.mark.anyio
-async def test_resent_records_are_forgotten_when_the_topic_is_deleted(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
-        topic = await engine.topics.create("dead", 2)
-        both = [engine.log.partitions.get(topic, index) for index in range(2)]
-        resent = await load_resent(engine.storage, both[1])
-        resent.add(7)
-        await save_resent(engine.storage, both[1], resent)
-        assert [str(await load_resent(engine.storage, partition)) for partition in both] == ["", "7-7"]
-        await engine.topics.delete("dead")
-        again = await engine.topics.create("dead", 2)
-        assert str(await load_resent(engine.storage, engine.log.partitions.get(again, 1))) == ""
+async def test_resent_records_are_forgotten_when_the_topic_is_deleted(engine: Engine) -> None:
+    topic = await engine.topics.create("dead", 2)
+    both = [engine.log.partitions.get(topic, index) for index in range(2)]
+    resent = await load_resent(engine.storage, both[1])
+    resent.add(7)
+    await save_resent(engine.storage, both[1], resent)
+    assert [str(await load_resent(engine.storage, partition)) for partition in both] == ["", "7-7"]
+    await engine.topics.delete("dead")
+    again = await engine.topics.create("dead", 2)
+    assert str(await load_resent(engine.storage, engine.log.partitions.get(again, 1))) == ""

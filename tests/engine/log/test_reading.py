@@ -29,12 +29,12 @@ from redbroker.engine.redis.storage import RedisStorage
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import TopicPartition
 from redbroker.wire.records import EPOCH_END, Record, build_batch, count_records, read_header
+from tests.support.errors import code_of
 from tests.support.log_transactions import LogWriter, batches_of
+from tests.support.signs import still_waits
 from tests.support.slow_storage import SlowStorage
 from tests.support.transactions import TransactionalProducer
 from tests.support.truncation import save_log, start_epoch, truncate_log
-
-pytestmark = pytest.mark.anyio
 
 SECONDS, SECONDS_MAX = 3.5, 30
 WORKERS, APPENDERS, READERS = 3, 3, 8
@@ -321,30 +321,29 @@ async def test_a_log_that_is_truncated_between_both_requests_of_a_read_is_read_a
 
         monkeypatch.setattr(storage, "call", late)
         [result] = await log.read([Read(scenario.topic, 0, 9, 1 << 20, 1)], max_bytes=1 << 20)
-        assert isinstance(result, KafkaError) and result.code == ErrorCode.FENCED_LEADER_EPOCH
+        assert code_of(result) is ErrorCode.FENCED_LEADER_EPOCH
         await other.close()
         await log.close()
 
 
-async def test_an_aborted_transaction_without_its_marker_is_not_returned(valkey: Any) -> None:
+async def test_an_aborted_transaction_without_its_marker_is_not_returned(engine: Engine, valkey: Any) -> None:
     """The reader would search for the marker, and skip the next transaction of the producer.
 
     A compaction can remove both between the requests of a read.
     """
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
-        topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
-        await producer.begin()
-        for commit in (False, True):
-            await producer.write(topic)
-            await producer.end(commit=commit)
-        read = Read(topic, 0, 0, 1 << 20, committed=True)
-        [before] = await engine.log.read([read], max_bytes=1 << 20)
-        assert valkey.command("XDEL", "rb:{orders:0}:log", "1-0", "1-1") == 2
-        [after] = await engine.log.read([read], max_bytes=1 << 20)
-        assert isinstance(before, ReadResult)
-        assert isinstance(after, ReadResult)
-        assert ([each.first_offset for each in before.aborted], len(before.batches)) == ([0], 4)
-        assert ([*after.aborted], len(after.batches)) == ([], 2)
+    topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
+    await producer.begin()
+    for commit in (False, True):
+        await producer.write(topic)
+        await producer.end(commit=commit)
+    read = Read(topic, 0, 0, 1 << 20, committed=True)
+    [before] = await engine.log.read([read], max_bytes=1 << 20)
+    assert valkey.command("XDEL", "rb:{orders:0}:log", "1-0", "1-1") == 2
+    [after] = await engine.log.read([read], max_bytes=1 << 20)
+    assert isinstance(before, ReadResult)
+    assert isinstance(after, ReadResult)
+    assert ([each.first_offset for each in before.aborted], len(before.batches)) == ([0], 4)
+    assert ([*after.aborted], len(after.batches)) == ([], 2)
 
 
 async def test_a_reader_behind_an_open_transaction_waits_for_its_marker(
@@ -378,8 +377,7 @@ async def test_a_reader_behind_an_open_transaction_waits_for_its_marker(
         plain = Append.of(topic, 0, build_batch([Record(0, 1_000, None, bytes(2_000), [])]))
         for _ in range(20):
             await other.append([plain], acks=1, timeout_ms=1000)
-        await asyncio.sleep(0.1)
-        assert not waiting.done()
+        assert await still_waits(waiting, announcements[0])
         assert calls == {"read_state": 1, "append": 20}
         await writer.end(commit=True)
         assert await asyncio.wait_for(waiting, 1) == [0]

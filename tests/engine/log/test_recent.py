@@ -13,7 +13,6 @@ from redbroker.engine.log import recent
 from redbroker.engine.log.recent import Recent, RecentRecords
 from redbroker.wire.records import Record, build_batch, with_offset
 
-pytestmark = pytest.mark.anyio
 BATCHES = st.lists(st.tuples(st.integers(1, 3), st.sampled_from((0, 10, 3_000, 20_000))), min_size=1, max_size=40)
 
 

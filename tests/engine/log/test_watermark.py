@@ -5,29 +5,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-import uuid
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log import watermark
 from redbroker.engine.log.log import Append, Appended, EpochEnd, Log, Read, ReadResult
 from redbroker.engine.log.watermark import BUSY_ROUND_S, NO_ROUND, ROUND_S
-from redbroker.engine.redis.announcements import RedisAnnouncements
-from redbroker.engine.redis.storage import RedisStorage
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import Record, build_batch
-from tests.support.clusters import Sentinels, a_master, a_sentinel, in_step
+from tests.engine.log.logs import a_topic, calls, log_at, log_on
+from tests.support.clusters import a_master, a_sentinel, in_step
+from tests.support.errors import code_of
+from tests.support.failures import configured, paused
 from tests.support.servers import Server, redis_binary, valkey_binary, wait_until
-
-pytestmark = pytest.mark.anyio
-
-
-def a_topic(name: str = "orders") -> Topic:
-    return Topic(name, uuid.uuid4(), 1, {}, 1_700_000_000_000)
+from tests.support.storages import opened
 
 
 @pytest.fixture(scope="module", params=["valkey", "redis"])
@@ -41,28 +35,18 @@ def shared(request: pytest.FixtureRequest) -> Iterator[tuple[Server, Server]]:
 
 
 @pytest.fixture
-def pair(shared: tuple[Server, Server]) -> Iterator[tuple[Server, Server]]:
+def master(shared: tuple[Server, Server]) -> Iterator[Server]:
     """An empty master with its replica in sync, before and after each test."""
     master, replica = shared
     master.flush()
-    yield shared
+    yield master
     replica.cont()
     in_step(master)
 
 
-@contextlib.asynccontextmanager
-async def a_log(server: Server | Sentinels, copies: int = 2) -> AsyncIterator[Log]:
-    """The logs as one worker sees them."""
-    settings = Settings(storage_url=server.url)
-    storage = await RedisStorage.open(settings)
-    announcements = RedisAnnouncements(storage, settings)
-    log = Log(storage, announcements, settings, copies=lambda topic, slot: copies)
-    try:
-        yield log
-    finally:
-        await log.close()
-        await announcements.close()
-        await storage.close()
+@pytest.fixture
+def replica(master: Server, shared: tuple[Server, Server]) -> Server:
+    return shared[1]
 
 
 async def put(log: Log, topic: Topic, count: int = 1, acks: int = 1, timeout_ms: int = 10_000) -> Appended | KafkaError:
@@ -85,9 +69,8 @@ async def followed(log: Log, read: Read, timeout_s: float = 5.0) -> ReadResult:
     return result
 
 
-async def test_records_with_acks_all_can_be_read_at_once(pair: tuple[Server, Server]) -> None:
-    topic = a_topic()
-    async with a_log(pair[0]) as log:
+async def test_records_with_acks_all_can_be_read_at_once(topic: Topic, master: Server) -> None:
+    async with log_at(master, copies=2) as log:
         for number in range(20):
             assert isinstance(await put(log, topic, acks=-1), Appended)
             result = await get(log, Read(topic, 0, number, 1 << 20))
@@ -95,21 +78,19 @@ async def test_records_with_acks_all_can_be_read_at_once(pair: tuple[Server, Ser
 
 
 @pytest.mark.system
-async def test_a_replica_stays_in_sync_when_a_new_second_begins(pair: tuple[Server, Server]) -> None:
+async def test_a_replica_stays_in_sync_when_a_new_second_begins(topic: Topic, master: Server) -> None:
     """Redis then reports a lag of -1 for a moment. Two seconds of continuous appends are enough to hit it."""
-    topic = a_topic()
-    async with a_log(pair[0]) as log:
+    async with log_at(master, copies=2) as log:
         end = time.monotonic() + 2.2
         while time.monotonic() < end:
             assert isinstance(result := await put(log, topic, acks=-1), Appended), result
 
 
 async def test_a_waiting_reader_gets_records_with_acks_1_as_soon_as_the_replica_has_them(
-    pair: tuple[Server, Server],
+    topic: Topic, master: Server
 ) -> None:
     """Also through another worker, and without waiting for the regular acknowledgement of the replica (1 s)."""
-    topic = a_topic()
-    async with a_log(pair[0]) as here, a_log(pair[0]) as there:
+    async with log_at(master, copies=2) as here, log_at(master, copies=2) as there:
         assert isinstance(await put(here, topic), Appended)
         await followed(there, Read(topic, 0, 0, 1 << 20))
         took: list[float] = []
@@ -123,10 +104,9 @@ async def test_a_waiting_reader_gets_records_with_acks_1_as_soon_as_the_replica_
         assert sorted(took)[10] < 0.1
 
 
-async def test_a_high_watermark_of_another_worker_wakes_waiting_readers(pair: tuple[Server, Server]) -> None:
+async def test_a_high_watermark_of_another_worker_wakes_waiting_readers(topic: Topic, master: Server) -> None:
     """A read finds the high watermark that another worker has stored. Other readers that wait must wake, too."""
-    topic = a_topic()
-    async with a_log(pair[0]) as here, a_log(pair[0]) as there:
+    async with log_at(master, copies=2) as here, log_at(master, copies=2) as there:
         await put(here, topic, acks=-1)
         await followed(here, Read(topic, 0, 0, 1 << 20))
         for number in range(1, 30):
@@ -136,15 +116,12 @@ async def test_a_high_watermark_of_another_worker_wakes_waiting_readers(pair: tu
             assert (await reading).high_watermark == number + 1
 
 
-async def test_a_new_min_insync_replicas_applies_at_once(pair: tuple[Server, Server]) -> None:
-    topic, (master, replica) = a_topic(), pair
-    settings = Settings(storage_url=master.url)
-    storage = await RedisStorage.open(settings)
-    announcements = RedisAnnouncements(storage, settings)
-    log = Log(
-        storage, announcements, settings, copies=lambda topic, slot: int(topic.configs.get("min.insync.replicas", "2"))
-    )
-    try:
+async def test_a_new_min_insync_replicas_applies_at_once(topic: Topic, master: Server, replica: Server) -> None:
+
+    def copies(topic: Topic, slot: int) -> int:
+        return int(topic.configs.get("min.insync.replicas", "2"))
+
+    async with opened(master.url) as storage, log_on(storage, copies=copies) as log:
         await put(log, topic, acks=-1)
         replica.stop()
         await put(log, topic)
@@ -152,21 +129,15 @@ async def test_a_new_min_insync_replicas_applies_at_once(pair: tuple[Server, Ser
         relaxed = Topic(topic.name, topic.id, 1, {"min.insync.replicas": "1"}, topic.created_ms)
         assert (await get(log, Read(relaxed, 0, 0, 1 << 20))).high_watermark == 2
         assert (await get(log, Read(topic, 0, 0, 1 << 20))).high_watermark == 1
-    finally:
-        await log.close()
-        await announcements.close()
-        await storage.close()
 
 
-async def test_records_that_a_paused_replica_lacks_are_not_read(pair: tuple[Server, Server]) -> None:
-    topic, (master, replica) = a_topic(), pair
-    async with a_log(master) as log, a_log(master) as other:
+async def test_records_that_a_paused_replica_lacks_are_not_read(topic: Topic, master: Server, replica: Server) -> None:
+    async with log_at(master, copies=2) as log, log_at(master, copies=2) as other:
         assert isinstance(await put(log, topic, 3, acks=-1), Appended)
         replica.stop()
         assert isinstance(await put(log, topic, 4), Appended)
         late = await put(log, topic, 2, acks=-1, timeout_ms=300)
-        assert isinstance(late, KafkaError)
-        assert late.code is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
+        assert code_of(late) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
         read = Read(topic, 0, 3, 1 << 20)
         for reader in (log, other):
             result = await get(reader, read)
@@ -189,10 +160,9 @@ async def test_records_that_a_paused_replica_lacks_are_not_read(pair: tuple[Serv
             assert result.high_watermark == 9
 
 
-async def test_a_new_worker_knows_the_high_watermark_without_any_replica() -> None:
-    topic = a_topic()
+async def test_a_new_worker_knows_the_high_watermark_without_any_replica(topic: Topic) -> None:
     with a_master() as (master, replica):
-        async with a_log(master) as log:
+        async with log_at(master, copies=2) as log:
             for _ in range(3):
                 await put(log, topic, acks=-1)
             await get(log, Read(topic, 0, 0, 1))
@@ -200,36 +170,32 @@ async def test_a_new_worker_knows_the_high_watermark_without_any_replica() -> No
             await followed(log, Read(topic, 0, 3, 1 << 20))
             await put(log, topic)
         replica.kill()
-        async with a_log(master) as log:
+        async with log_at(master, copies=2) as log:
             assert (await get(log, Read(topic, 0, 0, 1 << 20))).high_watermark >= 3
 
 
-async def test_without_required_replicas_the_log_is_read_to_its_end(pair: tuple[Server, Server]) -> None:
-    topic, (master, replica) = a_topic(), pair
+async def test_without_required_replicas_the_log_is_read_to_its_end(
+    topic: Topic, master: Server, replica: Server
+) -> None:
     replica.stop()
-    async with a_log(master, copies=1) as log:
+    async with log_at(master, copies=1) as log:
         await put(log, topic, 4)
         assert (await get(log, Read(topic, 0, 0, 1 << 20))).high_watermark == 4
         assert master.command("HGET", f"rb:{{{topic.name}:0}}:state", "confirmed") is None
 
 
-async def test_reads_work_if_redis_is_full(pair: tuple[Server, Server]) -> None:
-    topic, (master, _) = a_topic(), pair
-    async with a_log(master) as log, a_log(master) as other:
+async def test_reads_work_if_redis_is_full(topic: Topic, master: Server) -> None:
+    async with log_at(master, copies=2) as log, log_at(master, copies=2) as other:
         await put(log, topic, 2)
-        master.command("CONFIG", "SET", "maxmemory", "1")
-        try:
+        with configured(master, "maxmemory", "1"):
             assert (await followed(other, Read(topic, 0, 0, 1 << 20))).high_watermark == 2
-        finally:
-            master.command("CONFIG", "SET", "maxmemory", "0")
 
 
 @pytest.mark.system
 async def test_appends_are_rejected_soon_after_a_replica_pauses_and_work_when_it_is_back(
-    pair: tuple[Server, Server],
+    topic: Topic, master: Server, replica: Server
 ) -> None:
-    topic, (master, replica) = a_topic(), pair
-    async with a_log(master) as log:
+    async with log_at(master, copies=2) as log:
         assert isinstance(await put(log, topic, acks=-1), Appended)
         replica.stop()
         begin = time.monotonic()
@@ -249,10 +215,9 @@ async def test_appends_are_rejected_soon_after_a_replica_pauses_and_work_when_it
                 pass
 
 
-async def test_records_that_a_failover_loses_were_never_read_and_clients_detect_it() -> None:
-    topic = a_topic()
+async def test_records_that_a_failover_loses_were_never_read_and_clients_detect_it(topic: Topic) -> None:
     with a_master() as (master, replica):
-        async with a_log(master) as log:
+        async with log_at(master, copies=2) as log:
             kept = await put(log, topic, 5, acks=-1)
             assert isinstance(kept, Appended)
             replica.command("REPLICAOF", "NO", "ONE")  # promoted without the old master's knowledge
@@ -261,7 +226,7 @@ async def test_records_that_a_failover_loses_were_never_read_and_clients_detect_
             assert doomed.base_offset == 5
             result = await get(log, Read(topic, 0, 5, 1 << 20, kept.leader_epoch))
             assert (result.batches, result.high_watermark) == ([], 5)
-        async with a_log(replica) as log:
+        async with log_at(replica, copies=2) as log:
             begin = time.monotonic()
             async with asyncio.timeout(10):
                 while True:
@@ -276,13 +241,11 @@ async def test_records_that_a_failover_loses_were_never_read_and_clients_detect_
             assert isinstance(end, EpochEnd)
             assert (end.epoch, end.end_offset) == (kept.leader_epoch, 5)
             [newer] = await log.read([Read(topic, 0, 5, 1 << 20, end.leader_epoch + 1)], max_bytes=1)
-            assert isinstance(newer, KafkaError)
-            assert newer.code is ErrorCode.UNKNOWN_LEADER_EPOCH
+            assert code_of(newer) is ErrorCode.UNKNOWN_LEADER_EPOCH
 
 
-async def test_a_leader_epoch_that_replicas_have_is_used_without_delay(pair: tuple[Server, Server]) -> None:
-    topic, (master, _) = a_topic(), pair
-    async with a_log(master) as log:
+async def test_a_leader_epoch_that_replicas_have_is_used_without_delay(topic: Topic, master: Server) -> None:
+    async with log_at(master, copies=2) as log:
         first = await put(log, topic, acks=-1)
         assert isinstance(first, Appended)
         state = f"rb:{{{topic.name}:0}}:state"
@@ -295,9 +258,10 @@ async def test_a_leader_epoch_that_replicas_have_is_used_without_delay(pair: tup
         assert master.command("HGET", state, "bumped") is None
 
 
-async def test_a_leader_epoch_that_no_replica_has_is_not_used_for_a_second(pair: tuple[Server, Server]) -> None:
-    topic, (master, replica) = a_topic(), pair
-    async with a_log(master) as log:
+async def test_a_leader_epoch_that_no_replica_has_is_not_used_for_a_second(
+    topic: Topic, master: Server, replica: Server
+) -> None:
+    async with log_at(master, copies=2) as log:
         first = await put(log, topic, acks=-1)
         assert isinstance(first, Appended)
         replica.stop()
@@ -311,11 +275,9 @@ async def test_a_leader_epoch_that_no_replica_has_is_not_used_for_a_second(pair:
         assert {result.code for result in results[:-1]} == {ErrorCode.NOT_LEADER_OR_FOLLOWER}
 
 
-async def test_one_confirmation_covers_all_appends_of_this_worker_on_the_same_master(
-    pair: tuple[Server, Server],
-) -> None:
-    topic, (master, _) = Topic("many", uuid.uuid4(), 8, {}, 1_700_000_000_000), pair
-    async with a_log(master) as log:
+async def test_one_confirmation_covers_all_appends_of_this_worker_on_the_same_master(master: Server) -> None:
+    topic = a_topic("many", 8)
+    async with log_at(master, copies=2) as log:
         partitions = [log.partitions.get(topic, number) for number in range(8)]
         batch = build_batch([Record(0, 1000, b"k", b"v", [])])
         entries = [Append.of(topic, number, batch) for number in range(8)]
@@ -333,17 +295,11 @@ async def test_one_confirmation_covers_all_appends_of_this_worker_on_the_same_ma
         assert other.high_watermark == 2
 
 
-def calls(server: Server, command: str) -> int:
-    """How many calls of a command a server has processed."""
-    return int(server.info(f"cmdstat_{command}").partition("calls=")[2].partition(",")[0] or 0)
-
-
 async def test_a_log_end_from_before_a_failover_is_not_confirmed_by_the_next_master(
-    pair: tuple[Server, Server],
+    topic: Topic, master: Server
 ) -> None:
     """The failover has truncated the log, so the old log end is wrong."""
-    topic, (master, _) = a_topic(), pair
-    async with a_log(master) as log:
+    async with log_at(master, copies=2) as log:
         assert isinstance(await put(log, topic, 3, acks=-1), Appended)
         assert isinstance(await put(log, topic, 2), Appended)
         partition = log.partitions.get(topic, 0)
@@ -365,18 +321,15 @@ def test_rounds_are_less_frequent_under_load() -> None:
     assert busy.next(12.0, 1_001).interval_s == ROUND_S
 
 
-async def test_records_that_no_replica_has_are_not_deleted(pair: tuple[Server, Server]) -> None:
+async def test_records_that_no_replica_has_are_not_deleted(topic: Topic, master: Server, replica: Server) -> None:
     """DeleteRecords ends at the high watermark. After a failover, other records may follow there."""
-    master, replica = pair
-    topic = a_topic()
-    async with a_log(master) as log:
+    async with log_at(master, copies=2) as log:
         assert isinstance(await put(log, topic, 3, acks=-1), Appended)
         replica.stop()
         assert isinstance(await put(log, topic, 2), Appended)
         assert await log.trim([(topic, 0, -1)]) == [3]
         [beyond] = await log.trim([(topic, 0, 4)])
-        assert isinstance(beyond, KafkaError)
-        assert beyond.code is ErrorCode.OFFSET_OUT_OF_RANGE
+        assert code_of(beyond) is ErrorCode.OFFSET_OUT_OF_RANGE
         replica.cont()
         in_step(master)
         await followed(log, Read(topic, 0, 3, 1 << 20), 10)
@@ -397,28 +350,25 @@ async def until_stored(server: Server, topic: Topic, offset: int) -> None:
 
 @pytest.mark.parametrize("closes", [True, False])
 async def test_a_new_worker_reads_confirmed_records_while_the_replica_is_paused(
-    pair: tuple[Server, Server], monkeypatch: pytest.MonkeyPatch, closes: bool
+    topic: Topic, master: Server, replica: Server, monkeypatch: pytest.MonkeyPatch, closes: bool
 ) -> None:
-    master, replica = pair
     monkeypatch.setattr(watermark, "STORE_S", 60 if closes else 0.05)
-    topic = a_topic()
     async with contextlib.AsyncExitStack() as stack:
-        log = await stack.enter_async_context(a_log(master))
+        log = await stack.enter_async_context(log_at(master, copies=2))
         assert isinstance(await put(log, topic, 3, acks=-1), Appended)
         if closes:
             await stack.aclose()
         else:
             await until_stored(master, topic, 3)
         replica.stop()
-        async with a_log(master) as other:
+        async with log_at(master, copies=2) as other:
             result = await get(other, Read(topic, 0, 0, 1 << 20))
             assert (len(result.batches), result.high_watermark) == (1, 3)
 
 
-async def test_a_rejected_batch_does_not_move_the_high_watermark(pair: tuple[Server, Server]) -> None:
+async def test_a_rejected_batch_does_not_move_the_high_watermark(topic: Topic, master: Server, replica: Server) -> None:
     """It writes nothing, so the WAIT after it covers an older write, and not the later writes of other workers."""
-    topic, (master, replica) = a_topic(), pair
-    async with a_log(master) as log, a_log(master) as other:
+    async with log_at(master, copies=2) as log, log_at(master, copies=2) as other:
         assert isinstance(await put(log, topic, acks=-1), Appended)
         replica.stop()
         assert isinstance(await put(other, topic, 5), Appended)
@@ -426,17 +376,15 @@ async def test_a_rejected_batch_does_not_move_the_high_watermark(pair: tuple[Ser
         early = build_batch([Record(0, 1000, b"k", b"v", [])], producer_id=7, producer_epoch=0, base_sequence=0)
         [_] = await other.append([Append.of(topic, 0, late)], acks=1, timeout_ms=1_000)
         [result] = await log.append([Append.of(topic, 0, early)], acks=-1, timeout_ms=300)
-        assert isinstance(result, KafkaError)
-        assert result.code is ErrorCode.INVALID_PRODUCER_EPOCH
+        assert code_of(result) is ErrorCode.INVALID_PRODUCER_EPOCH
         assert (await get(log, Read(topic, 0, 1, 1 << 20))).high_watermark == 1
 
 
 async def test_a_worker_with_an_old_high_watermark_does_not_overwrite_a_newer_one(
-    pair: tuple[Server, Server], monkeypatch: pytest.MonkeyPatch
+    topic: Topic, master: Server, replica: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watermark, "STORE_S", 0.05)
-    topic, (master, replica) = a_topic(), pair
-    async with a_log(master) as ahead, a_log(master) as behind:
+    async with log_at(master, copies=2) as ahead, log_at(master, copies=2) as behind:
         assert isinstance(await put(behind, topic, acks=-1), Appended)
         assert isinstance(await put(ahead, topic, 5, acks=-1), Appended)
         await until_stored(master, topic, 6)
@@ -450,27 +398,23 @@ async def test_a_worker_with_an_old_high_watermark_does_not_overwrite_a_newer_on
 
 
 async def test_close_does_not_wait_for_a_master_that_hangs(
-    pair: tuple[Server, Server], monkeypatch: pytest.MonkeyPatch
+    topic: Topic, master: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watermark, "STORE_S", 0.1)
-    topic, (master, _) = a_topic(), pair
-    async with a_log(master) as log:
+    async with log_at(master, copies=2) as log:
         assert isinstance(await put(log, topic, acks=-1), Appended)
-        master.stop()
-        try:
+        with paused(master):
             async with asyncio.timeout(3):
                 await log.close()
-        finally:
-            master.cont()
 
 
 async def test_close_stores_all_high_watermarks_even_while_some_are_being_stored(
-    pair: tuple[Server, Server], monkeypatch: pytest.MonkeyPatch
+    master: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watermark, "STORE_S", 0.2)
     monkeypatch.setattr(watermark, "CONFIRMED_AT_ONCE", 1)
-    topics, (master, _) = [a_topic("orders"), a_topic("clicks")], pair
-    async with a_log(master) as log:
+    topics = [a_topic("orders"), a_topic("clicks")]
+    async with log_at(master, copies=2) as log:
         for result in await asyncio.gather(*(put(log, topic, 3, acks=-1) for topic in topics)):
             assert isinstance(result, Appended)
         master.stop()
@@ -483,26 +427,23 @@ async def test_close_stores_all_high_watermarks_even_while_some_are_being_stored
         assert [stored_watermark(master, topic) for topic in topics] == [3, 3]
 
 
-async def test_a_rejected_append_does_not_lose_the_high_watermark() -> None:
+async def test_a_rejected_append_does_not_lose_the_high_watermark(topic: Topic) -> None:
     """The next append carries it. Without the replica, that append is rejected and stores nothing."""
-    topic = a_topic()
     with a_master() as (master, replica):
-        async with a_log(master) as log:
+        async with log_at(master, copies=2) as log:
             assert isinstance(await put(log, topic, 3, acks=-1), Appended)
             replica.kill()
             wait_until(lambda: master.info("connected_slaves") == "0", what="the replica is gone")
             rejected = await put(log, topic, acks=-1)
-            assert isinstance(rejected, KafkaError)
-            assert rejected.code is ErrorCode.NOT_ENOUGH_REPLICAS
+            assert code_of(rejected) is ErrorCode.NOT_ENOUGH_REPLICAS
         assert stored_watermark(master, topic) == 3
 
 
 async def test_a_high_watermark_that_a_failover_has_lost_is_stored_again(
-    pair: tuple[Server, Server], monkeypatch: pytest.MonkeyPatch
+    topic: Topic, master: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watermark, "STORE_S", 0.05)
-    topic, (master, _) = a_topic(), pair
-    async with a_log(master) as log:
+    async with log_at(master, copies=2) as log:
         assert isinstance(await put(log, topic, 3, acks=-1), Appended)
         await until_stored(master, topic, 3)
         master.command("HSET", f"rb:{{{topic.name}:0}}:state", "rid", "0" * 40, "confirmed", "0 0")
@@ -511,10 +452,9 @@ async def test_a_high_watermark_that_a_failover_has_lost_is_stored_again(
 
 
 @pytest.mark.system
-async def test_a_high_watermark_is_stored_on_the_next_master_if_the_first_one_fails() -> None:
-    topic = a_topic()
+async def test_a_high_watermark_is_stored_on_the_next_master_if_the_first_one_fails(topic: Topic) -> None:
     with a_sentinel() as sentinels:
-        async with a_log(sentinels) as log:
+        async with log_at(sentinels, copies=2) as log:
             assert isinstance(await put(log, topic, 3, acks=-1), Appended)
             sentinels.kill_master()
             assert stored_watermark(sentinels.replica, topic) == 0

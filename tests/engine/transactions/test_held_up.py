@@ -10,6 +10,7 @@ import pytest
 
 from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.offsets import UNSTABLE, Commit
 from redbroker.engine.log.reading import Read
 from redbroker.engine.transactions import held_up, maintenance
@@ -19,8 +20,6 @@ from redbroker.types import TopicPartition
 from tests.support.servers import Server
 from tests.support.transactions import Snapshot, TransactionalProducer
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 ORDERS = TopicPartition("orders", 0)
 
@@ -40,9 +39,9 @@ async def committed(engine: Engine, topic: Any) -> Any:
 
 
 @pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])
-async def test_a_lost_marker_is_written_again(engine: Engine, valkey: Server, commit: bool) -> None:
-    topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
-    await producer.begin()
+async def test_a_lost_marker_is_written_again(
+    topic: Topic, producer: TransactionalProducer, engine: Engine, valkey: Server, commit: bool
+) -> None:
     await producer.write(topic)
     before = Snapshot(valkey, "rb:{orders:0}:*")
     await producer.end(commit=commit)
@@ -71,9 +70,9 @@ async def test_all_lost_markers_are_written_at_once(engine: Engine, valkey: Serv
     await until(lambda: valkey.command("ZCARD", "rb:{orders:0}:open") == 0)  # without another read
 
 
-async def test_a_transaction_that_redis_has_lost_is_aborted(engine: Engine, valkey: Server) -> None:
-    topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
-    await producer.begin()
+async def test_a_transaction_that_redis_has_lost_is_aborted(
+    topic: Topic, producer: TransactionalProducer, engine: Engine, valkey: Server
+) -> None:
     await producer.write(topic)
     valkey.command("DEL", "rb:{x:shop}:transaction")
 
@@ -100,10 +99,9 @@ async def test_an_open_transaction_continues(engine: Engine, name: str) -> None:
     assert not engine.log.partitions.held_up
 
 
-async def test_lost_offsets_of_a_group_are_committed(engine: Engine, valkey: Server) -> None:
-    await engine.topics.create("orders", 1, {})
-    producer = TransactionalProducer(engine)
-    await producer.begin()
+async def test_lost_offsets_of_a_group_are_committed(
+    producer: TransactionalProducer, engine: Engine, valkey: Server
+) -> None:
     await producer.commit_offset("billing", Commit("orders", 0, 7))
     before = Snapshot(valkey, "rb:{g:billing}:*")
     await producer.end()
@@ -116,10 +114,9 @@ async def test_lost_offsets_of_a_group_are_committed(engine: Engine, valkey: Ser
     await until(free)
 
 
-async def test_the_next_transaction_commits_offsets_after_a_lost_marker(engine: Engine, valkey: Server) -> None:
-    await engine.topics.create("orders", 1, {})
-    producer = TransactionalProducer(engine)
-    await producer.begin()
+async def test_the_next_transaction_commits_offsets_after_a_lost_marker(
+    producer: TransactionalProducer, engine: Engine, valkey: Server
+) -> None:
     await producer.commit_offset("billing", Commit("orders", 0, 7))
     before = Snapshot(valkey, "rb:{g:billing}:*")
     await producer.end()
@@ -142,10 +139,9 @@ async def test_repeated_offsets_of_a_transaction_need_no_more_memory(engine: Eng
     assert not valkey.command("EXISTS", "rb:{g:billing}:pending_offsets")
 
 
-async def test_a_group_can_be_deleted_during_a_transaction(engine: Engine, valkey: Server) -> None:
-    await engine.topics.create("orders", 1, {})
-    producer = TransactionalProducer(engine)
-    await producer.begin()
+async def test_a_group_can_be_deleted_during_a_transaction(
+    producer: TransactionalProducer, engine: Engine, valkey: Server
+) -> None:
     await producer.commit_offset("billing", Commit("orders", 0, 7))
     assert await engine.groups.delete(["billing"]) == [None]
     await producer.end()
@@ -172,11 +168,9 @@ async def test_without_workers_a_reader_ends_what_a_dead_process_has_left(engine
 
 @pytest.mark.parametrize("change", [{"producer": None}, {"partitions": [1]}, {"state": ["Later"]}, {"number": -1}])
 async def test_a_transaction_that_only_a_later_version_can_read_stays_open(
-    engine: Engine, valkey: Server, change: dict[str, Any]
+    topic: Topic, producer: TransactionalProducer, engine: Engine, valkey: Server, change: dict[str, Any]
 ) -> None:
     """It may have been committed, so this version must not abort it."""
-    topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
-    await producer.begin()
     await producer.write(topic)
     key = "rb:{x:shop}:transaction"
     stored = orjson.loads(valkey.command("HGET", key, "value")) | {"state": "Later"} | change

@@ -12,13 +12,12 @@ import pytest
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.transactions import maintenance, outages
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode
 from redbroker.machines.transaction import COMPLETE_ABORT, COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT
+from tests.support.errors import raises_code
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 
 @contextlib.asynccontextmanager
@@ -56,9 +55,8 @@ async def test_a_transaction_that_is_open_too_long_is_aborted(valkey: Server, po
         await asyncio.sleep(0.2)
         assert (await producer.state()).state == ONGOING
         await until_state(producer, COMPLETE_ABORT)
-        with pytest.raises(KafkaError) as caught:
+        with raises_code(ErrorCode.PRODUCER_FENCED):
             await producer.end()
-        assert caught.value.code is ErrorCode.PRODUCER_FENCED
         [bounds] = await engine.log.bounds([(topic, 0)])
         assert bounds.last_stable_offset == bounds.high_watermark == 2
 

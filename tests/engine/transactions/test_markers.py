@@ -10,30 +10,29 @@ import pytest
 
 from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append, Read
 from redbroker.engine.transactions import markers
 from redbroker.engine.transactions.writes import words
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode
 from redbroker.machines.transaction import COMPLETE_COMMIT
 from redbroker.types import TopicPartition
+from tests.support.engines import either_engine
+from tests.support.errors import code_of, raises_code
+from tests.support.failures import configured
 from tests.support.servers import Server
 from tests.support.transactions import Snapshot, TransactionalProducer
 from tests.support.worker import a_batch
 
-pytestmark = pytest.mark.anyio
-
 ORDERS = TopicPartition("orders", 0)
+needs_server = pytest.mark.parametrize("engine", ["valkey"], indirect=True)
 
 
 @pytest.fixture(params=["memory", "valkey"])
 async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
-    if request.param == "memory":
-        async with Engine.in_memory(Settings(), lambda: 1_800_000_000_000) as engine:
-            yield engine
-    else:
-        async with Engine.open(Settings(storage_url=request.getfixturevalue("valkey").url)) as engine:
-            yield engine
+    async with either_engine(request, lambda: 1_800_000_000_000) as engine:
+        yield engine
 
 
 async def committed(engine: Engine, topic: Any) -> Any:
@@ -41,9 +40,9 @@ async def committed(engine: Engine, topic: Any) -> Any:
     return result
 
 
-async def test_late_markers_do_not_end_a_later_transaction(engine: Engine) -> None:
-    topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
-    await producer.begin()
+async def test_late_markers_do_not_end_a_later_transaction(
+    topic: Topic, producer: TransactionalProducer, engine: Engine
+) -> None:
     await producer.write(topic)
     await producer.commit_offset("g", Commit("orders", 0, 1))
     await producer.end()
@@ -63,39 +62,36 @@ async def test_late_markers_do_not_end_a_later_transaction(engine: Engine) -> No
     assert (await engine.offsets.fetch("g", [ORDERS]))[ORDERS].offset == 3
 
 
-async def test_a_late_batch_or_offset_finds_the_transaction_ended(engine: Engine) -> None:
+async def test_a_late_batch_or_offset_finds_the_transaction_ended(
+    topic: Topic, producer: TransactionalProducer, engine: Engine
+) -> None:
     """Also where the transaction had written nothing: otherwise it would stay open."""
-    topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
-    await producer.begin()
     number = await engine.transactions.add("shop", producer.producer, [(topic, 0)], ["g"])
     await producer.end()
     late = Append.of(topic, 0, a_batch(producer_id=producer.producer.id, producer_epoch=0, base_sequence=0))
     [result] = await engine.log.append([late._replace(transaction=words("shop", number))], acks=-1, timeout_ms=1000)
-    assert isinstance(result, KafkaError)
-    assert result.code is ErrorCode.INVALID_TXN_STATE
-    with pytest.raises(KafkaError) as caught:
+    assert code_of(result) is ErrorCode.INVALID_TXN_STATE
+    with raises_code(ErrorCode.INVALID_TXN_STATE):
         await engine.transactional_writes.commit_offsets(
             "shop", producer.producer, "g", [Commit("orders", 0, 1)], number=number
         )
-    assert caught.value.code is ErrorCode.INVALID_TXN_STATE
     assert (await committed(engine, topic)).high_watermark == 0
 
 
-async def test_offsets_are_committed_although_the_clock_was_set_back(valkey: Server) -> None:
+@needs_server
+async def test_offsets_are_committed_although_the_clock_was_set_back(
+    producer: TransactionalProducer, engine: Engine, valkey: Server
+) -> None:
     """After a failover, the clock of the new master may be behind that of the old one."""
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
-        await engine.topics.create("orders", 1, {})
-        producer = TransactionalProducer(engine)
-        await producer.begin()
-        await producer.commit_offset("g", Commit("orders", 0, 1))
-        await producer.end()
-        [partition, entry] = valkey.command("HGETALL", "rb:{g:g}:offsets")
-        offset, epoch, metadata, time_ms, topic_id = orjson.loads(entry)
-        later = orjson.dumps([offset, epoch, metadata, time_ms + 60_000, topic_id])
-        valkey.command("HSET", "rb:{g:g}:offsets", partition, later)
-        await producer.commit_offset("g", Commit("orders", 0, 2))
-        await producer.end()
-        assert (await engine.offsets.fetch("g", [ORDERS]))[ORDERS].offset == 2
+    await producer.commit_offset("g", Commit("orders", 0, 1))
+    await producer.end()
+    [partition, entry] = valkey.command("HGETALL", "rb:{g:g}:offsets")
+    offset, epoch, metadata, time_ms, topic_id = orjson.loads(entry)
+    later = orjson.dumps([offset, epoch, metadata, time_ms + 60_000, topic_id])
+    valkey.command("HSET", "rb:{g:g}:offsets", partition, later)
+    await producer.commit_offset("g", Commit("orders", 0, 2))
+    await producer.end()
+    assert (await engine.offsets.fetch("g", [ORDERS]))[ORDERS].offset == 2
 
 
 async def test_a_transaction_ends_although_its_topic_was_deleted(engine: Engine) -> None:
@@ -111,24 +107,24 @@ async def test_a_transaction_ends_although_its_topic_was_deleted(engine: Engine)
     assert (await committed(engine, again)).high_watermark == 0
 
 
+@needs_server
 @pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])
-async def test_a_lost_marker_does_not_hold_up_the_next_transaction(valkey: Server, commit: bool) -> None:
+async def test_a_lost_marker_does_not_hold_up_the_next_transaction(
+    topic: Topic, producer: TransactionalProducer, engine: Engine, valkey: Server, commit: bool
+) -> None:
     """It has added the partition and the group, but wrote nothing there."""
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
-        topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
-        await producer.begin()
-        await producer.write(topic)
-        await producer.commit_offset("g", Commit("orders", 0, 1))
-        lost = [Snapshot(valkey, pattern) for pattern in ("rb:{orders:0}:*", "rb:{g:g}:*")]
-        await producer.end(commit=commit)
-        for each in lost:
-            each.restore()
-        await engine.transactions.add("shop", producer.producer, [(topic, 0)], ["g"])
-        await producer.end(commit=False)
-        await producer.begin()  # needs all markers
-        result = await committed(engine, topic)
-        assert (result.last_stable_offset, len(result.aborted)) == (2, 0 if commit else 1)
-        assert (await engine.offsets.fetch("g", [ORDERS], stable=True))[ORDERS].offset == (1 if commit else -1)
+    await producer.write(topic)
+    await producer.commit_offset("g", Commit("orders", 0, 1))
+    lost = [Snapshot(valkey, pattern) for pattern in ("rb:{orders:0}:*", "rb:{g:g}:*")]
+    await producer.end(commit=commit)
+    for each in lost:
+        each.restore()
+    await engine.transactions.add("shop", producer.producer, [(topic, 0)], ["g"])
+    await producer.end(commit=False)
+    await producer.begin()  # needs all markers
+    result = await committed(engine, topic)
+    assert (result.last_stable_offset, len(result.aborted)) == (2, 0 if commit else 1)
+    assert (await engine.offsets.fetch("g", [ORDERS], stable=True))[ORDERS].offset == (1 if commit else -1)
 
 
 @pytest.mark.parametrize("at_once", [markers.AT_ONCE, 5])
@@ -155,42 +151,38 @@ async def test_markers_are_sent_together_but_not_too_many(
         assert events.index("stored") == min(at_once, topic.partitions)
 
 
-async def test_a_new_producer_aborts_the_open_transaction_when_redis_is_full(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
-        topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
+@needs_server
+async def test_a_new_producer_aborts_the_open_transaction_when_redis_is_full(
+    topic: Topic, producer: TransactionalProducer, engine: Engine, valkey: Server
+) -> None:
+    await producer.write(topic)
+    with configured(valkey, "maxmemory", "1mb"):
         await producer.begin()
-        await producer.write(topic)
-        valkey.command("CONFIG", "SET", "maxmemory", "1mb")
-        try:
-            await producer.begin()
-            assert (await committed(engine, topic)).last_stable_offset == 2
-        finally:
-            valkey.command("CONFIG", "SET", "maxmemory", "0")
+        assert (await committed(engine, topic)).last_stable_offset == 2
 
 
-async def test_an_open_transaction_cannot_expire(valkey: Server) -> None:
+@needs_server
+async def test_an_open_transaction_cannot_expire(engine: Engine, valkey: Server) -> None:
     """With the policy volatile-lru, Redis would delete it when memory is full."""
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
-        topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
-        for _ in range(2):
-            await producer.begin()
-            assert valkey.command("TTL", "rb:{x:shop}:transaction") > 0
-            await producer.write(topic)
-            await producer.commit_offset("g", Commit("orders", 0, 1))
-            assert {valkey.command("TTL", key) for key in valkey.command("KEYS", "rb:{[xg]:*")} == {-1}
-            await producer.end()
-            assert valkey.command("TTL", "rb:{g:g}:offset_transactions") > 0
-
-
-async def test_groups_without_offsets_are_soon_forgotten(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
-        await engine.topics.create("orders", 1, {})
-        producer = TransactionalProducer(engine)
+    topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
+    for _ in range(2):
         await producer.begin()
-        for used in (False, False, True, False):
-            await engine.transactions.add("shop", producer.producer, groups=["g"])
-            if used:
-                await producer.commit_offset("g", Commit("orders", 0, 1))
-            await producer.end()
-            known = used or valkey.command("EXISTS", "rb:{g:g}:offsets")
-            assert (valkey.command("TTL", "rb:{g:g}:offset_transactions") > 300) == known
+        assert valkey.command("TTL", "rb:{x:shop}:transaction") > 0
+        await producer.write(topic)
+        await producer.commit_offset("g", Commit("orders", 0, 1))
+        assert {valkey.command("TTL", key) for key in valkey.command("KEYS", "rb:{[xg]:*")} == {-1}
+        await producer.end()
+        assert valkey.command("TTL", "rb:{g:g}:offset_transactions") > 0
+
+
+@needs_server
+async def test_groups_without_offsets_are_soon_forgotten(
+    producer: TransactionalProducer, engine: Engine, valkey: Server
+) -> None:
+    for used in (False, False, True, False):
+        await engine.transactions.add("shop", producer.producer, groups=["g"])
+        if used:
+            await producer.commit_offset("g", Commit("orders", 0, 1))
+        await producer.end()
+        known = used or valkey.command("EXISTS", "rb:{g:g}:offsets")
+        assert (valkey.command("TTL", "rb:{g:g}:offset_transactions") > 300) == known

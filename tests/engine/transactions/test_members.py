@@ -15,8 +15,6 @@ from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer, begun
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 async def aborted(writer: TransactionalProducer) -> bool:
     return (await writer.state()).state == COMPLETE_ABORT

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from redbroker.engine.memory.storage import MemoryStorage
 from redbroker.engine.transactions.outages import START_MS, Outages
-
-pytestmark = pytest.mark.anyio
 
 
 def replies(outages: Outages, first_ms: int, last_ms: int, address: str = "a") -> None:

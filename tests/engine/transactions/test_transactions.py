@@ -23,12 +23,12 @@ from redbroker.machines.transaction import PREPARE_COMMIT, ProducerEpoch
 from redbroker.types import TopicPartition
 from redbroker.wire.records import iter_records, read_header
 from tests.support.clusters import a_master
+from tests.support.engines import engine_on
+from tests.support.errors import error_of
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
 from tests.support.unreliable import Unreliable
 from tests.support.worker import a_batch
-
-pytestmark = pytest.mark.anyio
 
 PARTITIONS = 3
 TRANSACTIONS = 25
@@ -133,18 +133,12 @@ class Client:
             self.sequences = [0] * PARTITIONS
 
 
-@contextlib.asynccontextmanager
-async def opened(url: str, **settings: Any) -> AsyncIterator[Engine]:
-    async with Engine.open(Settings(storage_url=url, **settings)) as engine:
-        yield engine
-
-
 @pytest.mark.parametrize("protocol", [1, 2])
 async def test_each_transaction_is_visible_everywhere_or_nowhere(
     valkey: Server, protocol: int, caplog: pytest.LogCaptureFixture, seed: int = 0
 ) -> None:
     dice = random.Random(seed)
-    async with opened(valkey.url) as one, opened(valkey.url) as two:
+    async with engine_on(valkey) as one, engine_on(valkey) as two:
         engines = [one, two]
         topic = await one.topics.create("orders", PARTITIONS, {})
         await two.topics.reload()
@@ -217,7 +211,7 @@ async def check(engine: Engine, topic: Topic, outcomes: list[bool | None]) -> No
 async def replicated() -> AsyncIterator[tuple[Server, Server, Engine, Client]]:
     """A master, its replica, an engine, and a client that has written one record."""
     with a_master() as (master, replica):
-        async with opened(master.url, replicas=1) as engine:
+        async with engine_on(master, replicas=1) as engine:
             engine.durability._timeout_ms = 100
             topic = await engine.topics.create("orders", PARTITIONS, {})
             client = Client([engine], topic, random.Random(0), 2)
@@ -226,28 +220,22 @@ async def replicated() -> AsyncIterator[tuple[Server, Server, Engine, Client]]:
             yield master, replica, engine, client
 
 
-async def code_of(call: Any) -> ErrorCode:
-    with pytest.raises(KafkaError) as caught:
-        await call
-    return caught.value.code
-
-
 async def test_a_decision_that_a_failover_loses_has_no_markers() -> None:
     """Also not if another worker reads the decision from the old master."""
-    async with replicated() as (master, replica, engine, client), opened(master.url, replicas=1) as other:
+    async with replicated() as (master, replica, engine, client), engine_on(master, replicas=1) as other:
         other.durability._timeout_ms = 100
         producer = client.producer
         assert producer is not None
         replica.command("REPLICAOF", "NO", "ONE")  # promoted without the old master's knowledge
         unavailable = ErrorCode.COORDINATOR_NOT_AVAILABLE
-        assert await code_of(engine.transactions.end("shop", producer, commit=True)) is unavailable
+        assert await error_of(engine.transactions.end("shop", producer, commit=True)) is unavailable
         for each in (engine, other):
             known = await each.transactions.get("shop")
             assert known is not None
             assert known.state == PREPARE_COMMIT
-            assert await code_of(each.transactions.finish("shop")) is unavailable
+            assert await error_of(each.transactions.finish("shop")) is unavailable
         assert master.command("HGET", "rb:{orders:0}:state", "next") == b"1"
-        async with opened(replica.url, replicas=0) as engine:
+        async with engine_on(replica, replicas=0) as engine:
             await engine.transactions.end("shop", producer, commit=False)
             assert await visible(engine, client.topic) == []
 
@@ -273,8 +261,9 @@ async def test_a_transaction_is_complete_when_all_copies_have_its_markers() -> N
         await client.end(commit=False)
         master.kill()
         replica.command("REPLICAOF", "NO", "ONE")
-        async with opened(replica.url, replicas=0) as engine:
-            await client_of(engine, client).begin()
+        async with engine_on(replica, replicas=0) as engine:
+            client.engines = [engine]
+            await client.begin()
             assert await visible(engine, client.topic) == [b"tea"]
             [bounds] = await engine.log.bounds([(client.topic, 0)])
             assert (bounds.last_stable_offset, bounds.log_end_offset) == (4, 4)
@@ -318,9 +307,3 @@ async def test_looking_at_transactions_replaces_none_in_the_cache(monkeypatch: p
             await engine.transactions.init_producer(f"other-{number}", 60_000)
         assert not engine.transactions.open_number("shop", producer.producer, [(topic, 0)])
         assert engine.transactions.now_ms("shop") >= server_ms
-
-
-def client_of(engine: Engine, client: Client) -> Client:
-    """The same client with another worker."""
-    client.engines = [engine]
-    return client

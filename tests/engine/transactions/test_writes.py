@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Appended
 from redbroker.errors import ErrorCode, KafkaError
+from tests.support.errors import code_of
 from tests.support.servers import Server
 from tests.support.worker import a_batch
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_a_worker_that_remembers_the_last_transaction_finds_the_present_one(valkey: Server) -> None:
@@ -33,16 +30,14 @@ async def test_a_worker_that_remembers_the_last_transaction_finds_the_present_on
             append = Append.of(topic, 0, batch)._replace(transaction=transaction)
             [result] = await leader.log.append([append], acks=-1, timeout_ms=1000)
             if sequence:
-                assert isinstance(result, KafkaError)
-                assert result.code is ErrorCode.INVALID_TXN_STATE
+                assert code_of(result) is ErrorCode.INVALID_TXN_STATE
                 result = await writes.again("shop", append, result, 1000, add=False)
             assert isinstance(result, Appended)
             found.append(result.base_offset)
             await transactions.end("shop", producer, commit=True, bumps=False, number=number)
         assert found == [0, 2, 4]
         late = await writes.again("shop", append, KafkaError(ErrorCode.INVALID_TXN_STATE), 1000, add=False)
-        assert isinstance(late, KafkaError)
-        assert late.code is ErrorCode.INVALID_TXN_STATE
+        assert code_of(late) is ErrorCode.INVALID_TXN_STATE
 
 
 async def test_pipelined_batches_stay_in_order_if_all_are_sent_again(valkey: Server) -> None:

@@ -25,8 +25,6 @@ from redbroker.broker.logins.sasl.jwks import BYTES_MAX, KeySet, KeysUnavailable
 from tests.support.certificates import Authority, Certificate
 from tests.support.tokens import Issuer
 
-pytestmark = pytest.mark.anyio
-
 new_key = partial(generate_private_key, 65537, 2048)
 
 KEYS = {name: RSAAlgorithm.to_jwk(new_key().public_key(), as_dict=True) | {"kid": name} for name in ("one", "two")}

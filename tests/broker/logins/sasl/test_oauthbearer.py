@@ -27,8 +27,6 @@ from redbroker.config import Settings, SettingsError
 from tests.support.certificates import Authority
 from tests.support.tokens import AUDIENCE, NAME, Issuer
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.fixture(scope="module")
 def issuer() -> Iterator[Issuer]:

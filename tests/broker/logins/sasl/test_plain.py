@@ -15,8 +15,6 @@ from redbroker.security.scram import Mechanism, derive, matches
 from redbroker.security.users import field_of
 from tests.support.raw import RawSecurity
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.fixture
 def security() -> Any:

@@ -1,0 +1,27 @@
+"""Opens an engine, on a server or in memory."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from typing import Any
+
+import pytest
+
+from redbroker.config import Settings
+from redbroker.engine import Engine
+
+
+def engine_on(server: Any, **settings: Any) -> AbstractAsyncContextManager[Engine]:
+    """An engine on anything that has a `url`: a server, a cluster, or voters."""
+    return Engine.open(Settings(storage_url=server.url, **settings))
+
+
+def either_engine(
+    request: pytest.FixtureRequest, now_ms: Callable[[], int] = lambda: int(time.time() * 1000), **settings: Any
+) -> AbstractAsyncContextManager[Engine]:
+    """For a fixture with `params=["memory", "valkey"]`. `now_ms` is the clock of the engine in memory."""
+    if request.param == "memory":
+        return Engine.in_memory(Settings(**settings), now_ms)
+    return engine_on(request.getfixturevalue("valkey"), **settings)
