@@ -3,8 +3,7 @@
     python -m bench.soak --minutes 10 [--keep FOLDER]
 
 The exit code is 0 if no record was lost, no client had a fatal error, and memory did not grow: in the last third of the
-time, Redis and the workers may need at most 10 % more than in the middle third. `--keep` stores the data of Prometheus
-for `python -m grafana.picture --data FOLDER`.
+time, Redis and the workers may need at most 10 % more than in the middle third. `--keep` stores the data of Prometheus.
 """
 
 from __future__ import annotations
