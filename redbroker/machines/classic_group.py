@@ -5,6 +5,16 @@
               joins, leaves,      |      +-- joins, leaves, expires, no SyncGroup --+     leader's SyncGroup
               expires, changes    +---------------------- Stable <-----------------------------+
 
+What a member's request does in each state (`rebalance`: the group enters PreparingRebalance):
+
+                          PreparingRebalance         CompletingRebalance            Stable
+    JoinGroup, new        is delayed                 rebalance                      rebalance
+    JoinGroup, changed    is delayed                 rebalance                      rebalance
+    JoinGroup, the same   is delayed                 returns the generation         the same; the leader's: rebalance
+    SyncGroup             REBALANCE_IN_PROGRESS      is delayed until the leader's  returns the assignment
+    Heartbeat             REBALANCE_IN_PROGRESS      renews the session             renews the session
+    LeaveGroup, expiry    may complete it            rebalance                      rebalance
+
 At the deadline, members that have not joined are removed, except static ones. A static member that restarts with the
 same subscription gets its assignment again, and the group stays Stable.
 

@@ -3,7 +3,10 @@
     step(group, event, now_ms, settings, context) -> Step
 
 Several members can read a partition. So no member must revoke one first: each heartbeat returns the member's whole part
-of the target. A group is Empty if it has no members, and otherwise Stable.
+of the target. The group is
+
+    Empty          if it has no members. Only then, an operator can change its offsets
+    Stable         otherwise, also until the target of its epoch is computed (group_share_assignment_interval_ms)
 
 The `member_epoch` of a heartbeat is 0 to join, -1 to leave, or the last epoch that the member received. The previous
 epoch is also accepted, because the response with the newer epoch may have been lost.
