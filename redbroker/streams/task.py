@@ -92,7 +92,7 @@ class Task:
         self.application_id = application_id
         self.keys = TaskKeys(engine.settings.key_prefix, application_id, subtopology.name, partition)
         self._clock, self.clock_ms = clock, clock.now_ms()
-        self._busy = True
+        self._busy, self._abandoned = True, False
         self._wake_ms = math.inf
         self.is_blocked = False  # there are records, but none can be processed yet
         self._failures = failures or Failures()
@@ -112,6 +112,16 @@ class Task:
         self._record_ms = -1  # the stream time at the last record
         self._broken: dict[tuple[str, int], Exception] = {}  # by topic and offset
         self._epochs: dict[str, int] = {}  # by topic: the leader epoch of the last record
+
+    def __repr__(self) -> str:
+        name = f"{self.subtopology.name}:{self.partition} of {self.application_id}"
+        if self._abandoned or not hasattr(self, "inputs"):
+            return f"<Task {name}: not open>"
+        state = "blocked" if self.is_blocked else "busy" if self._busy else "idle"
+        return (
+            f"<Task {name}: {state}, commit {self.commits.number}, {len(self.inputs)} waiting records,"
+            f" {self.commits.undelivered} undelivered batches>"
+        )
 
     # --- for operators -------------------------------------------------------------------------------------------
 
@@ -291,7 +301,7 @@ class Task:
     async def abandon(self) -> None:
         """Stop everything. The next owner continues after the last commit."""
         self._cache.stores -= self._stores
-        self._stores = 0
+        self._stores, self._abandoned = 0, True
         await self.commits.cancel()
 
     async def _wait(self, on_blocked: Callable[[], None]) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from redbroker import Connection, KafkaError, RedBroker
 from redbroker.streams import batch_size
+from redbroker.streams.task import Task
 from tests.support.servers import Server
 from tests.support.streams import send_together
 
@@ -65,6 +66,9 @@ async def test_commits_with_large_state_have_few_records(monkeypatch: pytest.Mon
         assert app.streams is not None
         [running] = app.streams.tasks.values()
         assert 35 < running.commits.number < 50
+        assert repr(running).startswith(f"<Task lines:0 of words: idle, commit {running.commits.number}, 0 waiting")
+        new = Task(t.engine, "words", running.subtopology, 0, t.clock)
+    assert repr(new) == repr(running) == "<Task lines:0 of words: not open>"
 
 
 async def test_large_records_fit_into_internal_topics() -> None:

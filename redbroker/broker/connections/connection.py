@@ -18,24 +18,18 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
-from time import perf_counter
 from typing import Any, cast
 
 from redbroker.broker.connections.frames import Frame, FrameReader
 from redbroker.broker.dispatch import Request, read_request, respond
 from redbroker.broker.listeners import Listener
 from redbroker.broker.logins.login import CLOSE_S, FRAME_BYTES_MAX, Login
-from redbroker.broker.repeated.fetch import FETCH, RepeatedFetch, Wanted
-from redbroker.broker.repeated.learned_requests import LearnedRequests
-from redbroker.broker.repeated.produce import RepeatedProduce, Repeats
+from redbroker.broker.repeated.fetch import FETCH
+from redbroker.broker.repeated.learned_requests import LearnedRequests, Repetition
 from redbroker.broker.request_context import Broker
 from redbroker.broker.session import CloseConnection, Session
 from redbroker.broker.state.connection_state import ConnectionState
 from redbroker.broker.state.frame_budget import FRAME_OVERHEAD_BYTES, FrameBudget
-from redbroker.engine.log.appends import PendingBatches
-from redbroker.engine.log.following import Follower
-from redbroker.engine.log.log import ReadResult
-from redbroker.wire.frame import peek
 
 __all__ = ["ClientConnection"]
 
@@ -53,7 +47,7 @@ class Slot:
     """One open request, or several that repeat an earlier one, in the order of the responses."""
 
     __slots__ = (
-        "abandoned", "begun", "closes", "complete", "follower", "frame", "held_bytes", "pipelined", "request",
+        "abandoned", "begun", "closes", "complete", "frame", "held_bytes", "pipelined", "repetition", "request",
         "requests", "segments", "task",
     )  # fmt: skip
 
@@ -65,7 +59,7 @@ class Slot:
         self.begun = self.abandoned = self.complete = False
         self.closes = False
         self.task: asyncio.Task[None] | None = None
-        self.follower: Follower | None = None  # instead of a task
+        self.repetition: Repetition | None = None  # instead of a task
         self.frame: Frame | None = None  # of a Fetch request
 
 
@@ -153,6 +147,14 @@ class ClientConnection(asyncio.BufferedProtocol):
         self.session = Session("local", listener=listener.name)
         self.login: Login | None = None
         self._in_flight_max = broker.settings.requests_in_flight_max
+
+    def __repr__(self) -> str:
+        session = self.session
+        state = "lost" if self._lost else "closing" if self.closing else "reading" if self._reading else "paused"
+        return (
+            f"<ClientConnection of {session.principal} from {session.host} to {session.listener}: {state},"
+            f" {self._open} open requests, {len(self._waiting)} waiting>"
+        )
 
     # --- calls of the transport -------------------------------------------------------------------------------
 
@@ -301,15 +303,13 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _start_waiting(self) -> None:
         """Decode the received requests, as many as the limit allows, and begin those that need not wait."""
         while self._waiting and self._open < self._in_flight_max and (self._muted is None or self._lost):
-            if self._learned.produces and not self._due and self._produce_again():
+            if self._learned.has_any and not self._due and self._repeat():
                 continue
             frame = self._waiting.popleft()
             if isinstance(frame, CloseConnection):
                 self._close_after_responses(frame)
                 return
             held = len(frame) + FRAME_OVERHEAD_BYTES
-            if self._learned.fetch is not None and not self._slots and self._fetch_again(frame, held):
-                continue
             try:
                 if self.login is not None:
                     self.login.check(frame)
@@ -329,7 +329,8 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._slots.append(slot)
             self._open += 1
             self._due.append(slot)
-        self._begin_due()
+        if self._due:
+            self._begin_due()
 
     def _begin_due(self) -> None:
         """Begin the oldest request. If it is a Produce request, also begin the Produce requests directly behind it."""
@@ -340,99 +341,43 @@ class ClientConnection(asyncio.BufferedProtocol):
             assert slot.request is not None
             slot.task = self._loop.create_task(self._process(self._due.popleft(), slot.request))
 
-    def _produce_again(self) -> bool:
-        """Append the batches of the next requests if they repeat an earlier one. Return False to read one in full.
+    def _repeat(self) -> bool:
+        """Begin the next requests without a task if they repeat an earlier one. Return False to read one in full.
 
         Several calls of `buffer_updated` can follow each other. Then the task of an earlier request has not begun yet.
         """
         slots, waiting = self._slots, self._waiting
         if slots and not (slots[0].pipelined and slots[-1].begun):
             return False
-        if self._state.append_order.reserved or self._write_paused or self._broker.leaving:
+        if self._write_paused or isinstance(waiting[0], CloseConnection):
             return False
         if self.login is not None and not self.login.valid:
-            return False
-        if isinstance(waiting[0], CloseConnection):
             return False
         frames: list[Any] = list(islice(waiting, min(self._in_flight_max - self._open, REPEATED_AT_ONCE)))
-        found = self._learned.find(frames)
-        if found is None:
+        repetition = self._learned.find(frames, self._state.append_order, may_wait=not (slots or self._lost))
+        if repetition is None:
             return False
-        repeated, repeats = found
-        count = len(repeats.batches)
-        held_bytes = count * FRAME_OVERHEAD_BYTES + sum(map(len, frames[:count]))
+        count = repetition.requests
+        slot = Slot(None, count * FRAME_OVERHEAD_BYTES + sum(map(len, frames[:count])), count)
         for _ in range(count):
             waiting.popleft()
-        slot = Slot(None, held_bytes, count)
-        slot.pipelined = slot.begun = True
+        slot.repetition, slot.pipelined, slot.begun = repetition, repetition.pipelined, True
         slots.append(slot)
         self._open += count
-        self._broker.engine.log.submit_again(
-            repeated.topic,
-            repeated.partition,
-            PendingBatches(repeats.batches, partial(self._appended, slot, repeated, repeats, perf_counter())),
-            acks=repeated.acks,
-            timeout_ms=repeated.timeout_ms,
-        )
+        repetition.begin(partial(self._repeated, slot, repetition))
         return True
 
-    def _appended(
-        self, slot: Slot, repeated: RepeatedProduce, repeats: Repeats, began_s: float, stored: PendingBatches
-    ) -> None:
-        """Respond to the requests of `_produce_again`."""
+    def _repeated(self, slot: Slot, repetition: Repetition, result: Any) -> None:
+        """Respond to the requests of `_repeat`, or run the request as any other now."""
+        slot.repetition = None
         try:
-            slot.segments = repeated.response(repeats, stored)
-            repeated.count(repeats, stored, perf_counter() - began_s)
-        except BaseException:
-            slot.closes = True
-            raise
-        finally:
-            self._complete(slot)
-
-    def _fetch_again(self, frame: Frame, held_bytes: int) -> bool:
-        """Wait for new records without a task. Return False to read the request in full."""
-        repeated = self._learned.fetch
-        assert repeated is not None
-        if self._lost or self._write_paused or self._broker.draining.is_set():
-            return False
-        if self.login is not None and not self.login.valid:
-            return False
-        asked = repeated.asked(frame)
-        if not asked:
-            return False
-        slot = Slot(None, held_bytes)
-        slot.frame, slot.begun = frame, True
-        slot.follower = repeated.follow(asked, partial(self._followed, slot, repeated, asked, perf_counter()))
-        if slot.follower is None:
-            return False
-        self._learned.repeats += 1
-        self._broker.following.add(slot.follower)
-        self._slots.append(slot)
-        self._open += 1
-        return True
-
-    def _followed(
-        self,
-        slot: Slot,
-        repeated: RepeatedFetch,
-        asked: list[Wanted],
-        began_s: float,
-        results: list[ReadResult] | None,
-    ) -> None:
-        """Respond to a request of `_fetch_again`, or read it in full now."""
-        assert slot.follower is not None and slot.frame is not None
-        self._broker.following.discard(slot.follower)
-        slot.follower = None
-        try:
-            seconds, (_, _, correlation_id) = perf_counter() - began_s, peek(slot.frame)
-            slot.segments = None if results is None else repeated.response(correlation_id, asked, results)
-            if slot.segments is None:
-                request = read_request(slot.frame)
-                request.body.max_wait_ms = max(0, request.body.max_wait_ms - int(seconds * 1000))
+            response = repetition.respond(result)
+            if isinstance(response, tuple):
+                request, slot.frame = response
                 slot.request, slot.begun = request, False
                 slot.task = self._loop.create_task(self._process(slot, request))
                 return
-            repeated.count(seconds)
+            slot.segments = response
         except BaseException:
             slot.closes = True
             self._complete(slot)
@@ -466,7 +411,7 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def _complete(self, slot: Slot) -> None:
         slot.complete = True
-        slot.request = slot.task = None
+        slot.request = slot.task = slot.repetition = None
         self._released_bytes += slot.held_bytes
         if not self._flush_due:
             if len(self._slots) == 1:  # a single response is sent at once, several together after this iteration
@@ -530,10 +475,7 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _cancel_delayed(self) -> None:
         """Cancel the requests that wait for an event."""
         for slot in list(self._slots):
-            if slot.follower is not None:
-                slot.follower.cancel()
-                self._broker.following.discard(slot.follower)
-                slot.follower = None
+            if slot.repetition is not None and slot.repetition.cancel():
                 self._complete(slot)
             elif slot.request is not None and slot.request.api.delayable:
                 slot.abandoned = True
@@ -576,7 +518,8 @@ class ClientConnection(asyncio.BufferedProtocol):
                 self._end()
                 return
         self._write(segments)
-        self._start_waiting()
+        if self._waiting or self._due:
+            self._start_waiting()
         if self._broker.draining.is_set() and not self._slots and not self._waiting:
             self._end()
             return

@@ -15,6 +15,7 @@ quotas, errors, and records that only Redis has.
 from __future__ import annotations
 
 from collections.abc import Callable
+from time import perf_counter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.broker.api.fetch import API as FETCH
@@ -28,12 +29,12 @@ from redbroker.broker.api.fetch import (
     count_read,
     partition_result,
 )
-from redbroker.broker.dispatch import Request, encode
+from redbroker.broker.dispatch import Request, encode, read_request
 from redbroker.broker.state.fetch_sessions import NO_SESSION, NONE, WantedPartition, wanted_by_key
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.errors import ErrorCode
 from redbroker.wire import schema
-from redbroker.wire.frame import PEEK
+from redbroker.wire.frame import PEEK, peek
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import Broker
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
     from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.following import Follower
 
-__all__ = ["FETCH", "RepeatedFetch", "Wanted", "repeated_fetch"]
+__all__ = ["FETCH", "RepeatedFetch", "repeated_fetch"]
 
 PARTITIONS_MAX = 32
 """A connection that remembers a request for more needs much memory: 600 bytes for each."""
@@ -65,6 +66,48 @@ class Layout(NamedTuple):
     head: bytes
     size: int
     tail: bytes
+
+
+class Following:
+    """A `Repetition` of a Fetch request. It waits for new records as long as it has a `follower`."""
+
+    __slots__ = ("_asked", "_began_s", "_broker", "_done", "_fetch", "_frame", "follower")
+    requests, pipelined = 1, False
+
+    def __init__(self, broker: Broker, fetch: RepeatedFetch, frame: Any, asked: list[Wanted]) -> None:
+        self._broker, self._fetch, self._frame, self._asked = broker, fetch, frame, asked
+        self._began_s = perf_counter()
+        self.follower: Follower | None = None
+
+    def begin(self, done: Callable[[list[ReadResult] | None], object]) -> None:
+        """Call `done` at the end of the wait. A worker that drains ends it early."""
+        assert self.follower is not None
+        self._broker.following.add(self.follower)
+        self._done = done
+
+    def end(self, results: list[ReadResult] | None) -> None:
+        """For the follower, which never calls it before the next iteration of the event loop."""
+        self._broker.following.discard(self.follower)
+        self.follower = None
+        self._done(results)
+
+    def respond(self, result: list[ReadResult] | None) -> list[Any] | tuple[Request, Any]:
+        """Return the segments of the response; or the request with the rest of its time, and its frame."""
+        seconds, (_, _, correlation_id) = perf_counter() - self._began_s, peek(self._frame)
+        if result is not None and (segments := self._fetch.response(correlation_id, self._asked, result)) is not None:
+            self._broker.metrics.api(FETCH.name).done(ErrorCode.NONE, seconds)
+            return segments
+        request = read_request(self._frame)
+        request.body.max_wait_ms = max(0, request.body.max_wait_ms - int(seconds * 1000))
+        return request, self._frame
+
+    def cancel(self) -> bool:
+        """End the wait without a response."""
+        assert self.follower is not None
+        self.follower.cancel()
+        self._broker.following.discard(self.follower)
+        self.follower = None
+        return True
 
 
 class RepeatedFetch:
@@ -95,7 +138,8 @@ class RepeatedFetch:
             if wanted is None:
                 return []
             offset = int.from_bytes(each[OFFSET_AT:OFFSET_END], "big", signed=True)
-            asked.append(Wanted(wanted.partition, wanted.read._replace(offset=offset)))
+            partition, read = wanted
+            asked.append(Wanted(partition, Read(read.topic, read.partition, offset, *read[3:])))
         return asked
 
     @property
@@ -104,15 +148,17 @@ class RepeatedFetch:
         broker, topic = self._broker, self._topic
         return broker.authorizer.version == self._acl_version and broker.engine.topics.get(topic.name) is topic
 
-    def follow(self, asked: list[Wanted], done: Callable[[list[ReadResult] | None], object]) -> Follower | None:
-        """Wait for records of these partitions. None: read the request in full. See `Log.follow`."""
-        broker, body = self._broker, self._request.body
-        if not self.valid or broker.quotas.active:
+    def follow(self, frame: Any) -> Following | None:
+        """Wait for the records that a request like this one asks for. None: read it in full. See `Log.follow`."""
+        broker, body, asked = self._broker, self._request.body, self.asked(frame)
+        if not asked or not self.valid or broker.quotas.active:
             return None
         settings = broker.settings
         timeout_s = min(body.max_wait_ms, settings.fetch_wait_ms_max) / 1000
         min_bytes = min(body.min_bytes, body.max_bytes, settings.fetch_bytes_max)
-        return broker.engine.log.follow([each.read for each in asked], min_bytes, timeout_s, done)
+        waiting = Following(broker, self, frame, asked)
+        waiting.follower = broker.engine.log.follow([each.read for each in asked], min_bytes, timeout_s, waiting.end)
+        return None if waiting.follower is None else waiting
 
     def response(self, correlation_id: int, asked: list[Wanted], results: list[ReadResult]) -> list[Any] | None:
         """Return the segments of the response, or None if the request must be read in full now."""
@@ -130,10 +176,6 @@ class RepeatedFetch:
             sent.append((wanted, partition_result(wanted, result, request.body)))
         request.correlation_id = correlation_id
         return encode(request, Response(responses=by_topic(sent)))
-
-    def count(self, seconds: float) -> None:
-        """Count one request in the metrics."""
-        self._broker.metrics.api(FETCH.name).done(ErrorCode.NONE, seconds)
 
 
 def repeated_fetch(broker: Broker, request: Request, frame: Any, session: Session) -> RepeatedFetch | None:

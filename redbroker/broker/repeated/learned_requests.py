@@ -5,17 +5,19 @@ A connection learns from a request that was read in full. If the client never re
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.broker.repeated.fetch import FETCH, RepeatedFetch, repeated_fetch
-from redbroker.broker.repeated.produce import PRODUCE, RepeatedProduce, Repeats, repeated_produce
+from redbroker.broker.repeated.produce import PRODUCE, RepeatedProduce, repeated_produce
 
 if TYPE_CHECKING:
     from redbroker.broker.dispatch import Request
     from redbroker.broker.request_context import Broker
     from redbroker.broker.session import Session
+    from redbroker.broker.state.append_order import AppendOrder
 
-__all__ = ["LearnedRequests"]
+__all__ = ["LearnedRequests", "Repetition"]
 
 PRODUCES_MAX = 8
 """How many different Produce requests it remembers: a producer sends one per partition."""
@@ -23,34 +25,58 @@ REPEATS_PER_LESSON = 8
 """It learns once for free for each of `PRODUCES_MAX`, and then once per so many repeated requests."""
 
 
+class Repetition(Protocol):
+    """`requests` requests that repeat an earlier one. `pipelined`: later Produce requests need not wait for them."""
+
+    requests: int
+    pipelined: bool
+
+    def begin(self, done: Callable[[Any], object]) -> None:
+        """Call `done` once, with the result for `respond`."""
+
+    def respond(self, result: Any) -> list[Any] | tuple[Request, Any]:
+        """Return the segments of the responses; or a request that must run in full now, and its frame."""
+
+    def cancel(self) -> bool:
+        """Stop if it only waits for an event, and return True. Then `done` is not called."""
+
+
 class LearnedRequests:
     """`produces` are Produce requests by their repeated bytes, and `fetch` is the last Fetch request.
 
-    `repeats` is the number of requests that were not read in full.
+    `has_any` is False if there are none. `repeats` is the number of requests that were not read in full.
     """
 
-    __slots__ = ("_broker", "_lessons", "fetch", "produces", "repeats")
+    __slots__ = ("_broker", "_lessons", "fetch", "has_any", "produces", "repeats")
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._lessons = 0
         self.produces: dict[bytes, RepeatedProduce] = {}
         self.fetch: RepeatedFetch | None = None
+        self.has_any = False
         self.repeats = 0
 
     def forget(self) -> None:
         """Forget all requests: the client has other rights now."""
         self.produces.clear()
-        self.fetch = None
+        self.fetch, self.has_any = None, False
 
-    def find(self, frames: list[Any]) -> tuple[RepeatedProduce, Repeats] | None:
-        """The Produce request that the first frames repeat, and their batches."""
-        for produce in self.produces.values():
-            repeats = produce.read(frames)
-            if repeats is not None:
-                self.repeats += len(repeats.batches)
-                return produce, repeats
-        return None
+    def find(self, frames: list[Any], order: AppendOrder, *, may_wait: bool) -> Repetition | None:
+        """The first frames, if they repeat a request that may begin now. The caller must call its `begin` at once.
+
+        A worker that leaves rejects Produce requests. It must not append a later batch that repeats one of them.
+        """
+        if self.produces and not order.reserved and not self._broker.leaving:
+            for produce in self.produces.values():
+                if (repeats := produce.read(frames)) is not None:
+                    self.repeats += repeats.requests
+                    return repeats
+        if not may_wait or self.fetch is None or self._broker.draining.is_set():
+            return None
+        if (following := self.fetch.follow(frames[0])) is not None:
+            self.repeats += 1
+        return following
 
     def learn(self, request: Request, frame: Any, session: Session) -> None:
         """Remember a request that has its response."""
@@ -66,3 +92,4 @@ class LearnedRequests:
         elif request.api is FETCH and not (self.fetch and self.fetch.valid and self.fetch.asked(frame)):
             self._lessons += 1
             self.fetch = repeated_fetch(self._broker, request, frame, session)
+        self.has_any = bool(self.produces or self.fetch)

@@ -15,9 +15,10 @@ that change a batch.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from struct import Struct
-from time import time
-from typing import TYPE_CHECKING, Any, NamedTuple
+from time import perf_counter, time
+from typing import TYPE_CHECKING, Any
 
 from redbroker.broker.api.produce import API as PRODUCE
 from redbroker.broker.api.produce import (
@@ -32,6 +33,7 @@ from redbroker.broker.api.produce import (
 from redbroker.broker.dispatch import Request, encode
 from redbroker.broker.requests.topic_lookup import outdated
 from redbroker.engine.cluster.producer_ids import TRANSACTIONAL_FROM
+from redbroker.engine.log.appends import PendingBatches
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.frame import PEEK
 from redbroker.wire.record_set import INT64_MAX
@@ -42,9 +44,9 @@ if TYPE_CHECKING:
     from redbroker.broker.request_context import Broker
     from redbroker.broker.session import Session
     from redbroker.engine.cluster.topic import Topic
-    from redbroker.engine.log.appends import Appended, PendingBatches
+    from redbroker.engine.log.appends import Appended
 
-__all__ = ["PRODUCE", "RepeatedProduce", "Repeats", "repeated_produce"]
+__all__ = ["PRODUCE", "RepeatedProduce", "repeated_produce"]
 
 AROUND_BYTES_MAX = 1_000
 """A connection remembers no longer requests: their headers can have megabytes."""
@@ -55,12 +57,33 @@ RESPONSE_HEAD_BYTES = 8
 MARKED = (0x1122334455667788, -1, 0x1122334455667789)
 
 
-class Repeats(NamedTuple):
-    """Requests that repeat an earlier one: their batches and correlation ids, and the number of all records."""
+class Repeats:
+    """A `Repetition` of a Produce request: the batches and correlation ids, and the number of all records."""
 
-    batches: list[Buffer]
-    correlation_ids: list[int]
-    records: int
+    __slots__ = ("_began_s", "_produce", "batches", "correlation_ids", "records", "requests")
+    pipelined = True
+
+    def __init__(
+        self, produce: RepeatedProduce, batches: list[Buffer], correlation_ids: list[int], records: int
+    ) -> None:
+        self._produce, self._began_s, self.requests = produce, perf_counter(), len(batches)
+        self.batches, self.correlation_ids, self.records = batches, correlation_ids, records
+
+    def begin(self, done: Callable[[PendingBatches], object]) -> None:
+        """Append the batches."""
+        produce = self._produce
+        produce.log.submit_again(
+            produce.topic, produce.partition, PendingBatches(self.batches, done), acks=produce.acks,
+            timeout_ms=produce.timeout_ms,
+        )  # fmt: skip
+
+    def respond(self, result: PendingBatches) -> list[Any]:
+        """Return the segments of all responses."""
+        return self._produce.response(self, result, perf_counter() - self._began_s)
+
+    def cancel(self) -> bool:
+        """An append runs to its end."""
+        return False
 
 
 class RepeatedProduce:
@@ -71,13 +94,13 @@ class RepeatedProduce:
     """
 
     __slots__ = (
-        "_acl_version", "_after", "_before", "_broker", "_data", "_repeat", "_request", "acks", "around",
+        "_acl_version", "_after", "_before", "_broker", "_data", "_repeat", "_request", "acks", "around", "log",
         "partition", "timeout_ms", "topic",
     )  # fmt: skip
 
     def __init__(self, broker: Broker, request: Request, topic: Topic, frame: bytes, start: int) -> None:
         """`start`: the position of the batch's size in the frame."""
-        self.topic = topic
+        self.topic, self.log = topic, broker.engine.log
         self.acks, self.timeout_ms = request.body.acks, max(0, request.body.timeout_ms)
         self._broker, self._request = broker, request
         self._acl_version = broker.authorizer.version
@@ -112,36 +135,22 @@ class RepeatedProduce:
             return None
         newest_ms = min(now_ms + topic.timestamp_after_max_ms, INT64_MAX)
         found = compiled.read_repeated(frames, self._repeat, now_ms, newest_ms)
-        return Repeats(*found) if found[0] else None
+        return Repeats(self, *found) if found[0] else None
 
-    def response(self, repeats: Repeats, stored: PendingBatches) -> list[Any]:
-        """Return the segments of all responses."""
-        if stored.offsets:
-            return [
-                compiled.encode_responses(
-                    self._before, self._after, repeats.correlation_ids, stored.offsets, stored.log_start_offset
-                )
-            ]
+    def response(self, repeats: Repeats, stored: PendingBatches, seconds: float) -> list[Any]:
+        """Return the segments of all responses, and count the requests in the metrics."""
+        metrics, ids, offsets = self._broker.metrics, repeats.correlation_ids, stored.offsets
+        if offsets:
+            metrics.topic(self.topic.name).appended(repeats.records, sum(map(len, repeats.batches)), repeats.requests)
+            metrics.api(PRODUCE.name).done(ErrorCode.NONE, seconds, repeats.requests)
+            return [compiled.encode_responses(self._before, self._after, ids, offsets, stored.log_start_offset)]
         segments: list[Any] = []
-        for correlation_id, result in zip(repeats.correlation_ids, stored.results(), strict=True):
+        for correlation_id, batch, result in zip(ids, repeats.batches, stored.results(), strict=True):
             segments += self._one_response(correlation_id, result)
-        return segments
-
-    def count(self, repeats: Repeats, stored: PendingBatches, seconds: float) -> None:
-        """Count the requests in the metrics."""
-        metrics = self._broker.metrics
-        if stored.offsets:
-            nbytes = sum(map(len, repeats.batches))
-            metrics.topic(self.topic.name).appended(repeats.records, nbytes, len(repeats.batches))
-            metrics.api(PRODUCE.name).done(ErrorCode.NONE, seconds, len(repeats.batches))
-            return
-        for batch, result in zip(repeats.batches, stored.results(), strict=True):
-            if isinstance(result, KafkaError):
-                metrics.api(PRODUCE.name).done(result.code, seconds)
-                continue
-            metrics.api(PRODUCE.name).done(ErrorCode.NONE, seconds)
-            if not result.duplicate:
+            metrics.api(PRODUCE.name).done(result.code if isinstance(result, KafkaError) else ErrorCode.NONE, seconds)
+            if not isinstance(result, KafkaError) and not result.duplicate:
                 metrics.topic(self.topic.name).appended(read_header(batch).count, len(batch))
+        return segments
 
     def _one_response(self, correlation_id: int, outcome: Appended | KafkaError) -> list[Any]:
         result = PartitionResult(self.partition)

@@ -105,6 +105,14 @@ class Consumer:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._stack = contextlib.AsyncExitStack()
 
+    def __repr__(self) -> str:
+        group = f" of group {self.config.group_id!r}" if self.config.group_id else ""
+        if self._open_engine is None:
+            return f"<Consumer{group}: closed>"
+        member = self.membership
+        state = "open" if member is None else "failed" if member.fatal else f"member epoch {member.epoch}"
+        return f"<Consumer{group}: {state}, {len(self._partitions)} partitions>"
+
     # --- opening and closing -------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Consumer:

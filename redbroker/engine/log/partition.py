@@ -147,6 +147,13 @@ class Partition:
         self.confirm_due = False  # the next round will confirm the log end
         self._unstored = NO_WATERMARK
 
+    def __repr__(self) -> str:
+        return (
+            f"<Partition {self.name.topic}:{self.name.partition}: leader epoch {self.leader_epoch}, log start"
+            f" {self.log_start_offset}, high watermark {self.high_watermark}, log end {self.log_end_offset},"
+            f" {len(self.pending_calls)} pending appends>"
+        )
+
     def update(self, state: LogState, now: float) -> None:
         """Store what a read has returned, except the high watermark."""
         self.leader_epoch, self.epoch_start_offset = state.leader_epoch, state.epoch_start_offset

@@ -67,10 +67,13 @@ def padded(number: int, filler: bytes) -> bytes:
     return framed(struct.pack(">hhih", ECHO_KEY, 0, number, -1) + struct.pack(">q", number) + filler)
 
 
-async def test_responses_are_sent_in_the_order_of_requests(client: Client, stage: Stage) -> None:
+async def test_responses_are_sent_in_the_order_of_requests(server: Server, client: Client, stage: Stage) -> None:
     gate = stage.gate(1)
     client.send(b"".join(request(ECHO_KEY, n) for n in (1, 2, 3)))
     await until(lambda: stage.ended == [2, 3])
+    [connection] = server.connections
+    assert repr(connection).startswith("<ClientConnection of User:ANONYMOUS from 127.0.0.1 to ")
+    assert repr(connection).endswith(": reading, 3 open requests, 0 waiting>")
     gate.set()
     assert await client.numbers(3) == [1, 2, 3]
 

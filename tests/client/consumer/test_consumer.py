@@ -37,6 +37,16 @@ async def test_records_arrive_in_order_and_new_ones_end_the_wait(connection: Con
         assert record.timestamp_ms == 1_000
 
 
+async def test_repr_shows_the_state_and_no_password(connection: Connection) -> None:
+    assert repr(Consumer(storage="redis://:secret@127.0.0.1:1", group_id="g")) == "<Consumer of group 'g': closed>"
+    topic = await orders(connection, b"a")
+    async with reader(connection, "orders") as consumer:
+        await values(consumer, 1)
+        assert repr(consumer).endswith(", 1 partitions>")
+    assert repr(consumer).endswith(": closed>")
+    assert "log start 0, high watermark 1," in repr(connection.engine.log.partitions.get(topic, 0))
+
+
 async def test_a_cancelled_poll_loses_no_records(connection: Connection) -> None:
     topic = await orders(connection)
     async with reader(connection, "orders") as consumer:
