@@ -36,7 +36,7 @@ INTERNAL = {
     "Producer": "async_class cancels_calls config sessions",
     "Queue": "app begin keep_schedules options schedules workers",
     "RedBroker": "add calls clock config connection encode encode_bytes engine existing_topic failure"
-    " forget_parent is_running loop only_sending queues results running serdes store streams"
+    " forget_parent is_running loop only_sending queues results runners running serdes store streams"
     " subscriptions thread to_bytes topics under_test working",
     "SessionWindows": "open_ms",
     "SettingsError": "__init__",

@@ -17,7 +17,7 @@ import pytest
 from pydantic import BaseModel
 
 from redbroker import RedBroker, WindowedKey, tumbling
-from redbroker.client.app.app import cached_serializer
+from redbroker.client.app.encoding import cached_serializer
 from redbroker.streams.own_types import Types
 from redbroker.streams.serdes import JSON, TEXT
 

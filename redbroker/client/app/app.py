@@ -22,16 +22,16 @@ import threading
 from collections.abc import AsyncIterator, Callable, Mapping
 from datetime import datetime, timedelta
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, TypedDict, Unpack, overload
+from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
 
 from typing_extensions import TypeVar
 
-from redbroker.arguments import whole_number
 from redbroker.background import stop
 from redbroker.client.app.app_loop import NOT_RUNNING, AppLoop
-from redbroker.client.app.blocking_sends import BlockingApp, BlockingTopic
+from redbroker.client.app.blocking_sends import BlockingApp
 from redbroker.client.app.config import AppConfig
 from redbroker.client.app.distant_stores import DistantStores
+from redbroker.client.app.encoding import as_bytes, cached_serializer, encode_parts, undeclared_serdes
 from redbroker.client.app.handler_call import CURRENT, sends
 from redbroker.client.app.orphaned_retries import warn_of_orphaned_retries
 from redbroker.client.app.outbox import Results
@@ -40,46 +40,44 @@ from redbroker.client.app.queues import durations
 from redbroker.client.app.queues.options import LOCK_MS_MIN, QueueOptions, level_names
 from redbroker.client.app.queues.queue import Queue
 from redbroker.client.app.queues.runner import QueueRunner
-from redbroker.client.app.retries import NEVER, Retry
+from redbroker.client.app.retries import Retry
 from redbroker.client.app.runner import SubscriptionRunner
+from redbroker.client.app.runners import Runner
 from redbroker.client.app.stop_signals import stop_signals
 from redbroker.client.app.stream_failures import check_failures
 from redbroker.client.app.stream_topics import prepare
 from redbroker.client.app.streams import StreamRunner
-from redbroker.client.app.subscription import Subscription, Undecodable
+from redbroker.client.app.subscription import Subscription
 from redbroker.client.app.threads import keep_context
 from redbroker.client.app.topics import AppTopics
+from redbroker.client.app.typed_topic import DRAIN_S, TypedTopic
 from redbroker.client.clock import Clock
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.consumer.config import ConsumerConfig
-from redbroker.client.errors import DeliveryError, ProducerRecord, SerializationError, UndeclaredTypeError
+from redbroker.client.errors import DeliveryError, UndeclaredTypeError
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.producer import Producer
-from redbroker.client.serializers import decode_record, serializer_for
-from redbroker.client.types import ConsumerRecord, Sent
+from redbroker.client.types import Sent
 from redbroker.config import SettingsError
-from redbroker.engine.cluster.topic import check_topic_argument
 from redbroker.engine.startup import wait_for_storage
 from redbroker.engine.storage_url import storage_name
 from redbroker.errors import ErrorCode, KafkaError
-from redbroker.kafka_configs.values import without_units
-from redbroker.streams.any_value import ANY, reads_as_text
+from redbroker.streams.any_value import reads_as_text
 from redbroker.streams.durations import in_ms
 from redbroker.streams.flow import add_source
 from redbroker.streams.global_table import GlobalTable
 from redbroker.streams.own_types import Types
 from redbroker.streams.query import Query, StoreReads, Stores
-from redbroker.streams.serdes import JSON, Serde, encode_json, with_text
+from redbroker.streams.serdes import Serde
 from redbroker.streams.stream import Stream
 from redbroker.streams.table import Table, to_table, versioned_table
 from redbroker.streams.topology import OnFailure, Topology, wrong
-from redbroker.streams.windowed_key import WindowedKey
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
     from redbroker.client.app.testing import AppTest
-    from redbroker.client.keywords import AppSettings, SubscriptionSettings
+    from redbroker.client.keywords import AppSettings
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
@@ -89,11 +87,9 @@ __all__ = ["RedBroker", "TypedTopic"]
 
 log = logging.getLogger(__name__)
 
-DRAIN_S = 10.0
 RETRY_JOBS = Retry()
 K = TypeVar("K", default=bytes)
 V = TypeVar("V", default=bytes)
-H = TypeVar("H", bound=Callable[..., Any])
 Key = TypeVar("Key", default=str)
 Value = TypeVar("Value", default=Any)
 
@@ -118,151 +114,6 @@ class TableOptions(GlobalTableOptions, total=False):
 
     ttl: timedelta | None
     history: timedelta | None
-
-
-def keywords_only(usage: str) -> Callable[[H], H]:
-    """Make a method name its correct usage if it is used as a decorator without parentheses."""
-
-    def decorate(method: H) -> H:
-        @functools.wraps(method)
-        def checked(self: Any, *handler: Any, **arguments: Any) -> Any:
-            if handler:
-                raise TypeError(f"{method.__name__}() takes only keyword arguments. Fix: {usage}.")
-            return method(self, **arguments)
-
-        return checked  # type: ignore[return-value]
-
-    return decorate
-
-
-class TypedTopic(Generic[K, V]):
-    """A topic with the types of its keys and values.
-
-    `RedBroker.topic` creates it. Everything it can do:
-
-        orders = RedBroker("redis://localhost:6379").topic("orders", key=str, value=dict)
-
-        @orders.subscribe(group="billing")
-        async def bill(order: dict) -> None:
-            print(order["id"])
-
-        async with orders.app:
-            await orders.send({"id": 1}, key="ann")
-        key, value = orders.encode("ann", {"id": 1})  # the bytes that `send` stores
-        orders.decode(ConsumerRecord("orders", 0, 0, 0, key, value))  # the record that a handler receives
-    """
-
-    def __init__(
-        self,
-        app: RedBroker,
-        name: str,
-        key: type[K],
-        value: type[V],
-        partitions: int | None,
-        configs: Mapping[str, ConfigValue],
-    ) -> None:
-        check_topic_argument("name", name)
-        partitions = None if partitions is None else whole_number("partitions", partitions)
-        self.app, self.name, self.partitions, self.configs = app, name, partitions, without_units(configs)
-        self.new_partitions = partitions  # if the app creates the topic. None: as the settings say
-        self.types = key, value
-        self._key, self._value = serializer_for(key), serializer_for(value)
-        if value is Any:
-            self._value = self._value._replace(decode=ANY.decode)
-        self.serdes = with_text(self._key) if key is bytes else self._key, ANY if value is Any else self._value
-
-    @sends
-    async def send(
-        self, value: V | None, *, key: K | None = None, headers: Any = (), partition: int | None = None,
-        timestamp_ms: int | None = None,
-    ) -> Sent:  # fmt: skip
-        """Send one record, wait until it is stored, and return its offset. Raises DeliveryError if that fails.
-
-        sent = await orders.send(Order(id=1), key="42")
-        """
-        key_bytes, value_bytes = self.encode(key, value)
-        return await self.app.store(self.name, value_bytes, key_bytes, headers, partition, timestamp_ms)
-
-    @property
-    def blocking(self) -> BlockingTopic[K, V]:
-        """The topic for code without async, such as plain functions, Django and Flask.
-
-        orders.blocking.send(Order(id=1), key="42")
-        """
-        return BlockingTopic(self)
-
-    def encode(self, key: K | None, value: V | None) -> tuple[bytes | None, bytes | None]:
-        """Return key and value as bytes. Raises `SerializationError` if one of them does not have its type."""
-        return encode_parts(self.name, key, value, self._key.encode, self._value.encode, SerializationError)
-
-    def decode(self, record: ConsumerRecord) -> ConsumerRecord:
-        """Return the record with key and value of the declared types. Raises `DeserializationError` if that fails."""
-        return decode_record(record, self._key, self._value)
-
-    @keywords_only("@topic.subscribe(group=…)")
-    def subscribe(
-        self,
-        *,
-        group: str,
-        parallel_by_key: int = 1,
-        concurrency: int | None = None,
-        timeout_s: float | None = None,
-        retry: Retry = NEVER,
-        dlq: str | None = None,
-        delivery_limit: int = 5,
-        undecodable: Undecodable | None = None,
-        to: str | None = None,
-        drain_s: float = DRAIN_S,
-        stuck_after_s: float = 300.0,
-        exactly_once: bool = False,
-        **settings: Unpack[SubscriptionSettings],
-    ) -> Callable[[H], H]:
-        """Register a handler for this topic's records. It is called with the value, and with a `Context` if it has one.
-
-        parallel_by_key  handlers that run at once per partition, in order per key. 1: the partition is in order
-        concurrency      handlers that run at once over all partitions of this process. Default: 16, or
-                         `parallel_by_key` if that is larger
-        timeout_s        time limit of a handler. After it, the handler is cancelled and fails with a TimeoutError
-        retry, dlq       when to handle a failed record again, and the dead-letter topic for its last failure. Without
-                         both, a failure stops the app
-        undecodable      `raise` (stops the app), `skip` (counted) or `dead-letter`, the default with a `dlq`
-        delivery_limit   a record goes to the `dlq` after so many members in a row died or lost its partition
-        to               topic for the handler's results. None as a result sends nothing
-        drain_s          time limit for running handlers when a partition is revoked or the app stops. Then they are
-                         cancelled, and their records are handled again. Records sent but not stored get as long again
-        stuck_after_s    the app is unhealthy if a handler runs for longer than this
-        exactly_once     store what the handler returns and sends, its retries and its dead letters in one transaction
-                         with the offset of the record. So each record has its results once, whatever fails. What else
-                         the handler does, such as a request to another service, may happen more than once.
-                         `ctx.send` returns the offset -1
-
-        Further settings are those of the consumer. Functions that are not async run in threads. Threads cannot be
-        cancelled, and do not delay the end of the process.
-        """
-
-        def register(handler: H) -> H:
-            self.app.add(
-                Subscription(
-                    self,
-                    group,
-                    handler,
-                    parallel_by_key,
-                    concurrency,
-                    timeout_s,
-                    retry,
-                    dlq,
-                    delivery_limit,
-                    undecodable,
-                    to,
-                    drain_s,
-                    stuck_after_s,
-                    exactly_once,
-                    settings,
-                )
-            )
-            return handler
-
-        return register
 
 
 class RedBroker:
@@ -361,6 +212,11 @@ class RedBroker:
     def loop(self) -> asyncio.AbstractEventLoop | None:
         """The event loop in which the app runs; None while it does not run."""
         return self.calls.loop
+
+    @property
+    def runners(self) -> list[Runner]:
+        """All that run now: those of subscriptions, queues and streams."""
+        return [*self.running, *self.working, *([self.streams] if self.streams else [])]
 
     @property
     def is_running(self) -> bool:
@@ -531,16 +387,7 @@ class RedBroker:
         """How `to` encodes keys and values for a topic."""
         declared, results = self.topics.get(topic), self.topology.types.value.for_others()
         if declared is None:
-
-            def encode(value: Any) -> bytes | None:
-                if type(value) not in PLAIN:
-                    return as_bytes(value)
-                try:
-                    return JSON.encode(value)
-                except TypeError:  # it contains values of other types
-                    return results.encode(value)
-
-            return AS_BYTES, Serde(encode, AS_BYTES.decode)
+            return undeclared_serdes(results)
         key, value = declared.serdes
         return key, results if declared.types[1] is Any else value
 
@@ -706,24 +553,17 @@ class RedBroker:
             for queue in self.queues.values()
             for worker in queue.workers
         ]
-        tasks = list[asyncio.Task[None]]()
-        for runner in self.running:
-            tasks.append(asyncio.create_task(runner.run()))
-            tasks[-1].add_done_callback(functools.partial(self._subscription_ended, runner.subscription))
-        for worker in self.working:
-            tasks.append(asyncio.create_task(worker.run()))
-            tasks[-1].add_done_callback(functools.partial(self._queue_ended, worker.queue.name))
-        for queue in self.queues.values():
-            if queue.schedules:
-                tasks.append(asyncio.create_task(queue.keep_schedules()))
-                tasks[-1].add_done_callback(functools.partial(self._queue_ended, queue.name))
         if self.topology.nodes:
             self.streams = StreamRunner(
                 self.topology, self.application_id, self.connection, self.clock, self.config, settings,
                 self._create_topics,
             )  # fmt: skip
-            tasks.append(asyncio.create_task(self.streams.run()))
-            tasks[-1].add_done_callback(self._streams_ended)
+        work = [(each.run(), each.failure_message) for each in self.runners]
+        scheduled = [each for each in self.queues.values() if each.schedules]
+        work += [(each.keep_schedules(), each.options.failure_message) for each in scheduled]
+        tasks = [asyncio.create_task(each) for each, _ in work]
+        for task, (_, message) in zip(tasks, work, strict=True):
+            task.add_done_callback(functools.partial(self._work_ended, message))
         return tasks
 
     async def __aexit__(
@@ -746,31 +586,10 @@ class RedBroker:
         if self.topology.nodes:
             await prepare(self.connection.engine, self.application_id, self.topology)
 
-    def _subscription_ended(self, subscription: Subscription, task: asyncio.Task[None]) -> None:
+    def _work_ended(self, message: str, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()):
             self.failure = self.failure or error
-            log.error(
-                "Group %r: the subscription to %s failed and handles no more records until the app restarts. To"
-                " continue after failures of a handler, set dlq. The error: %s",
-                subscription.group, subscription.topic.name, error, exc_info=error,
-            )  # fmt: skip
-            self._ended.set()
-
-    def _queue_ended(self, queue: str, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()):
-            self.failure = self.failure or error
-            log.error(
-                "Queue %r: the worker failed and handles no more jobs until the app restarts: %s", queue, error,
-                exc_info=error,
-            )  # fmt: skip
-            self._ended.set()
-
-    def _streams_ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()):
-            self.failure = self.failure or error
-            log.error(
-                "The streams failed and process no more records until the app restarts: %s", error, exc_info=error
-            )
+            log.error("%s: %s", message, error, exc_info=error)
             self._ended.set()
 
     async def _finish_sending(self, producer: Producer) -> None:
@@ -841,7 +660,7 @@ class RedBroker:
 
     def forget_parent(self) -> Any:
         """In a child process after a fork: the app does not run here. Returns what must not be deleted."""
-        before = self.connection, self._shared, self._stack, self._producer, self.running, self.working, self.streams
+        before = self.connection, self._shared, self._stack, self._producer, self.runners
         self.connection, self._shared = Connection(self.connection.settings), None
         self._stack = self._producer = self.streams = None
         self.running, self.working = [], []
@@ -851,16 +670,14 @@ class RedBroker:
         """Return the app's state for a probe: `healthy`, `failure`, `streams`, and one dictionary for each subscription
         and for each queue with a worker.
         """
-        subscriptions = [each.health() for each in self.running]
-        streams = None if self.streams is None else self.streams.health()
+        states = {each: each.health() for each in self.runners}
         running = self._producer is not None and self.failure is None
         return {
-            "healthy": running
-            and all(each["state"] != "stuck" for each in (*subscriptions, streams) if each is not None),
+            "healthy": running and all(each["state"] != "stuck" for each in states.values()),
             "failure": None if self.failure is None else str(self.failure),
-            "subscriptions": subscriptions,
-            "queues": [each.health() for each in self.working],
-            "streams": streams,
+            "subscriptions": [states[each] for each in self.running],
+            "queues": [states[each] for each in self.working],
+            "streams": None if self.streams is None else states[self.streams],
         }
 
     def counts(self) -> tuple[dict[str, int], dict[str, int]]:
@@ -881,46 +698,3 @@ class RedBroker:
         from redbroker.client.app.testing import AppTest
 
         return AppTest(self, start)
-
-
-def encode_parts(
-    topic: str, key: Any, value: Any, encode_key: Callable[[Any], bytes | None],
-    encode_value: Callable[[Any], bytes | None], failure: type[SerializationError],
-) -> tuple[bytes | None, bytes | None]:  # fmt: skip
-    """Return key and value as bytes. Raises `failure`, which names the part that cannot be encoded."""
-    part = "key"
-    try:
-        key_bytes = encode_key(key)
-        part = "value"
-        return key_bytes, encode_value(value)
-    except Exception as error:
-        message = f"The {part} of a record for {topic} is wrong: {error}"
-        raise failure(ErrorCode.INVALID_RECORD, message, ProducerRecord(topic, value, key)) from error
-
-
-def as_bytes(value: Any) -> bytes | None:
-    """Encode a value for a topic that is not declared: bytes unchanged, text as UTF-8, anything else as JSON."""
-    if value is None or isinstance(value, bytes):
-        return value
-    if isinstance(value, str):
-        return value.encode()
-    if isinstance(value, WindowedKey):
-        return str(value).encode()
-    kind: Any = type(value)
-    try:
-        return cached_serializer(kind).encode(value)
-    except ValueError:
-        if kind not in PLAIN:
-            raise
-        return encode_json(value, None)  # no type was declared, so dates in a dict may become text
-
-
-def result_as_bytes(value: Any) -> bytes | None:
-    """As `as_bytes`, but plain JSON may only contain what JSON preserves. Streams do the same in their state."""
-    return JSON.encode(value) if type(value) in PLAIN else as_bytes(value)
-
-
-PLAIN = frozenset((dict, list, int, float, bool))
-AS_BYTES = Serde(result_as_bytes, lambda data: data)
-cached_serializer = functools.lru_cache(maxsize=256)(serializer_for)
-"""Creating a serializer takes a millisecond."""

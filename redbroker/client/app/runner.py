@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Hashable, Iterable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from redbroker.background import stop
@@ -22,6 +23,7 @@ from redbroker.client.app.keyed_executor import KeyedExecutor
 from redbroker.client.app.outbox import Outbox
 from redbroker.client.app.processor import RecordProcessor
 from redbroker.client.app.retries import history_of
+from redbroker.client.app.runners import Runner
 from redbroker.client.app.subscription import Subscription
 from redbroker.client.clock import Clock
 from redbroker.client.connection import Connection
@@ -50,7 +52,7 @@ LAST_COMMIT_MS = 5_000
 """Timeout of the last commit at a stop. If it fails, the records are handled again."""
 
 
-class SubscriptionRunner(RebalanceListener):
+class SubscriptionRunner(Runner, RebalanceListener):
     """Runs a subscription until it is cancelled or fails.
 
     settings     of the consumer, from the app; those of the subscription take precedence
@@ -91,6 +93,13 @@ class SubscriptionRunner(RebalanceListener):
         self._task: asyncio.Task[Any] | None = None  # of `run`
         self._polling = False  # all polled records are submitted
 
+    @property
+    def failure_message(self) -> str:
+        return (
+            f"Group {self.subscription.group!r}: the subscription to {self.subscription.topic.name} failed and handles"
+            " no more records until the app restarts. To continue after failures of a handler, set dlq. The error"
+        )
+
     def health(self) -> dict[str, Any]:
         """One entry of `RedBroker.health()["subscriptions"]`."""
         consumer, counts = self.consumer.health(), self.counts
@@ -109,6 +118,32 @@ class SubscriptionRunner(RebalanceListener):
             "dead": counts.dead,
             "skipped": counts.skipped + sum(self.consumer.skipped().values()),
         }
+
+    # --- for tests without a server ------------------------------------------------------------------------------
+
+    def report_failures(self, failures: list[tuple[ConsumerRecord, Exception]]) -> None:
+        self.processor.failures = failures
+
+    def activity(self) -> object:
+        if self.executor.failure is not None:
+            raise self.executor.failure
+        return replace(self.counts), self.executor.in_flight, bool(self.commits.starting)
+
+    async def has_started_all(self) -> bool:
+        """Whether the executor has received all records that are due."""
+        for name in self.subscription.topics:
+            topic = self._connection.engine.topics.get(name)
+            assert topic is not None
+            partitions = {TopicPartition(name, number) for number in range(topic.partitions)} - set(self.postponed)
+            if not partitions <= self.consumer.assignment():
+                return False
+            for partition, end in (await self.consumer.end_offsets(*partitions)).items() if partitions else ():
+                if end > await self.consumer.position(partition):
+                    return False
+        return not self.commits.starting
+
+    async def is_settled(self) -> bool:
+        return await self.has_started_all() and not (self.executor.in_flight or (self.outbox and self.outbox.nbytes))
 
     # --- reading and committing ----------------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from redbroker.background import Tasks, stop
+from redbroker.client.app.runners import Runner
 from redbroker.client.app.stream_failures import StreamFailures
 from redbroker.client.app.stream_topics import has_earlier_version
 from redbroker.client.clock import Clock
@@ -59,11 +60,13 @@ RETRY_S = 0.1
 TaskName = tuple[str, int]
 
 
-class StreamRunner(RebalanceListener):
+class StreamRunner(Runner, RebalanceListener):
     """Runs the tasks that the group assigns to this process, until it is cancelled or one fails.
 
     tasks   the tasks that are open, by the name of their subtopology and their partition
     """
+
+    failure_message = "The streams failed and process no more records until the app restarts"
 
     def __init__(
         self, topology: Topology, application_id: str, connection: Connection, clock: Clock, config: StreamsConfig,
@@ -115,12 +118,10 @@ class StreamRunner(RebalanceListener):
     async def _run(self) -> None:
         async with self.consumer as consumer:
             consumer.subscribe(self._subtopologies, listener=self)
-            work = [asyncio.create_task(self._read()), asyncio.create_task(self._commit_regularly())]
-            work.append(asyncio.create_task(self._keep_topics()))
-            work.append(asyncio.create_task(self.sizes.measure_regularly()))
+            steps = [self._read(), self._commit_regularly(), self._keep_topics(), self.sizes.measure_regularly()]
             if any(source.internal for each in self._subtopologies.values() for source in each.sources):
-                work.append(asyncio.create_task(self._follow_upstream()))
-                work.append(asyncio.create_task(purge_regularly(self._connection.engine, self.tasks)))
+                steps += self._follow_upstream(), purge_regularly(self._connection.engine, self.tasks)
+            work = [asyncio.create_task(each) for each in steps]
             for task in work:
                 task.add_done_callback(self._ended)
             try:

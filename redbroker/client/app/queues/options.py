@@ -53,6 +53,11 @@ class QueueOptions:
         return self.topic.name
 
     @property
+    def failure_message(self) -> str:
+        """See `Runner`."""
+        return f"Queue {self.name!r}: the worker failed and handles no more jobs until the app restarts"
+
+    @property
     def topics(self) -> list[str]:
         """The names of the topics that its workers read."""
         return [each.name for each in self.levels]

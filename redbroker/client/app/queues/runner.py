@@ -29,6 +29,7 @@ from redbroker.client.app.queues.membership import ShareMembership
 from redbroker.client.app.queues.records import BatchDecoder
 from redbroker.client.app.queues.repeated import repeated
 from redbroker.client.app.queues.scheduler import Scheduler
+from redbroker.client.app.runners import Runner
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.engine.shares.reader import Delivery, ShareReader, ShareRules
 from redbroker.errors import KafkaError
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from redbroker.client.app.queues.options import QueueOptions
     from redbroker.client.app.queues.worker import Worker
     from redbroker.client.clock import Clock
+    from redbroker.client.types import ConsumerRecord
     from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
 
@@ -61,7 +63,7 @@ LAST_CALLS_S = 5.0
 """Time limit for the last calls at a stop. If they fail, the locks end by themselves."""
 
 
-class QueueRunner:
+class QueueRunner(Runner):
     """Runs a worker until it is cancelled or fails."""
 
     def __init__(
@@ -101,6 +103,10 @@ class QueueRunner:
         self._returning: asyncio.TimerHandle | None = None
         self._warned = False
         self._failure: asyncio.Future[None] = self._loop.create_future()
+
+    @property
+    def failure_message(self) -> str:
+        return self.queue.failure_message
 
     def health(self) -> dict[str, Any]:
         """The state for `RedBroker.health`. `waiting`: jobs that can start, as far as this process knows."""
@@ -147,6 +153,9 @@ class QueueRunner:
             self.processor.close()
 
     # --- for tests without a server ------------------------------------------------------------------------------
+
+    def report_failures(self, failures: list[tuple[ConsumerRecord, Exception]]) -> None:
+        self.processor.failures = failures
 
     async def next_due_ms(self) -> int | None:
         """When the next job of the queue can be locked. It may be in the past; None if there is none."""

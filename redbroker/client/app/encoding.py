@@ -1,0 +1,72 @@
+"""Turns keys and values into bytes, also for topics whose types the app does not declare."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from redbroker.client.errors import ProducerRecord, SerializationError
+from redbroker.client.serializers import serializer_for
+from redbroker.errors import ErrorCode
+from redbroker.streams.serdes import JSON, Serde, encode_json
+from redbroker.streams.windowed_key import WindowedKey
+
+__all__ = ["as_bytes", "cached_serializer", "encode_parts", "undeclared_serdes"]
+
+
+def encode_parts(
+    topic: str, key: Any, value: Any, encode_key: Callable[[Any], bytes | None],
+    encode_value: Callable[[Any], bytes | None], failure: type[SerializationError],
+) -> tuple[bytes | None, bytes | None]:  # fmt: skip
+    """Return key and value as bytes. Raises `failure`, which names the part that cannot be encoded."""
+    part = "key"
+    try:
+        key_bytes = encode_key(key)
+        part = "value"
+        return key_bytes, encode_value(value)
+    except Exception as error:
+        message = f"The {part} of a record for {topic} is wrong: {error}"
+        raise failure(ErrorCode.INVALID_RECORD, message, ProducerRecord(topic, value, key)) from error
+
+
+def as_bytes(value: Any) -> bytes | None:
+    """Encode a value for a topic that is not declared: bytes unchanged, text as UTF-8, anything else as JSON."""
+    if value is None or isinstance(value, bytes):
+        return value
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, WindowedKey):
+        return str(value).encode()
+    kind: Any = type(value)
+    try:
+        return cached_serializer(kind).encode(value)
+    except ValueError:
+        if kind not in PLAIN:
+            raise
+        return encode_json(value, None)  # no type was declared, so dates in a dict may become text
+
+
+def result_as_bytes(value: Any) -> bytes | None:
+    """As `as_bytes`, but plain JSON may only contain what JSON preserves. Streams do the same in their state."""
+    return JSON.encode(value) if type(value) in PLAIN else as_bytes(value)
+
+
+def undeclared_serdes(results: Serde) -> tuple[Serde, Serde]:
+    """How streams encode keys and values for such a topic. `results` encodes values of the app's own types."""
+
+    def encode(value: Any) -> bytes | None:
+        if type(value) not in PLAIN:
+            return as_bytes(value)
+        try:
+            return JSON.encode(value)
+        except TypeError:  # it contains values of other types
+            return results.encode(value)
+
+    return AS_BYTES, Serde(encode, AS_BYTES.decode)
+
+
+PLAIN = frozenset((dict, list, int, float, bool))
+AS_BYTES = Serde(result_as_bytes, lambda data: data)
+cached_serializer = functools.lru_cache(maxsize=256)(serializer_for)
+"""Creating a serializer takes a millisecond."""
