@@ -27,7 +27,6 @@ class Serde(NamedTuple):
 
 
 OPTIONS = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_SUBCLASS
-LARGE = 1 << 63
 
 
 def encode_json(value: Any, options: int | None = OPTIONS) -> bytes | None:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
 import time
 from collections import Counter
@@ -53,8 +52,6 @@ if TYPE_CHECKING:
     from redbroker.types import ConsumerRecord
 
 __all__ = ["Task"]
-
-log = logging.getLogger(__name__)
 
 PARTS = 8
 """Into so many parts a batch is divided if it has too many results."""

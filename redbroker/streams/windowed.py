@@ -77,7 +77,6 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
 
         The function also combines the results of sessions that become one.
         """
-
         self._types.values_of(function)
 
         def merge(key: Any, one: Any, other: Any) -> Any:

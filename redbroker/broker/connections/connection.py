@@ -33,8 +33,6 @@ from redbroker.broker.state.frame_budget import FRAME_OVERHEAD_BYTES, FrameBudge
 
 __all__ = ["ClientConnection"]
 
-log = logging.getLogger("redbroker.broker.connection")
-
 OBJECTS_FACTOR = 32
 """A large request without records counts as this many times its size, because its objects need more memory."""
 REPEATED_AT_ONCE = 64

@@ -27,7 +27,7 @@ from redbroker.client import blocking
 from redbroker.client.forks import after_fork, check_fork
 from redbroker.errors import ErrorCode, KafkaError
 
-__all__ = ["AppLoop", "SendingThread"]
+__all__ = ["AppLoop", "LoopedApp", "SendingThread"]
 
 T = TypeVar("T")
 
@@ -77,6 +77,13 @@ class ThreadedApp(Protocol):
 
     def only_sending(self, *, for_thread: bool) -> AbstractAsyncContextManager[None]: ...
     def forget_parent(self) -> Any: ...
+
+
+class LoopedApp(Protocol):
+    """The part of `RedBroker` that other threads and handlers send through."""
+
+    @property
+    def calls(self) -> AppLoop: ...
 
 
 class SendingApp:

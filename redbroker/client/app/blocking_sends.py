@@ -14,19 +14,12 @@ from typing_extensions import TypeVar
 from redbroker.client.types import Sent
 
 if TYPE_CHECKING:
-    from redbroker.client.app.app_loop import AppLoop
+    from redbroker.client.app.app_loop import LoopedApp
 
-__all__ = ["BlockingApp", "BlockingTopic", "SendingApp"]
+__all__ = ["BlockingApp", "BlockingTopic"]
 
 K = TypeVar("K", default=bytes)
 V = TypeVar("V", default=bytes)
-
-
-class SendingApp(Protocol):
-    """The part of `RedBroker` that this module uses."""
-
-    @property
-    def calls(self) -> AppLoop: ...
 
 
 class Sender(Protocol):
@@ -40,7 +33,7 @@ class AsyncTopic(Protocol):
     """The part of `TypedTopic` that this module uses."""
 
     @property
-    def app(self) -> SendingApp: ...
+    def app(self) -> LoopedApp: ...
     @property
     def send(self) -> Callable[..., Coroutine[Any, Any, Sent]]: ...
 
@@ -48,7 +41,7 @@ class AsyncTopic(Protocol):
 class BlockingApp:
     """Sends to topics by name, without async. Any thread can use it."""
 
-    def __init__(self, app: SendingApp, sender: Sender) -> None:
+    def __init__(self, app: LoopedApp, sender: Sender) -> None:
         self._app, self._sender = app, sender
 
     def send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:

@@ -16,10 +16,10 @@ import os
 import sys
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 if TYPE_CHECKING:
-    from redbroker.client.app.app_loop import AppLoop
+    from redbroker.client.app.app_loop import AppLoop, LoopedApp
     from redbroker.client.app.outbox import Results
 
 __all__ = ["CURRENT", "HandlerCall", "sends"]
@@ -34,13 +34,6 @@ CHILD = (
     "A child process cannot send in the transaction of its parent's handler (exactly_once=True). Fix: return the result"
     " to the handler, and send it there."
 )
-
-
-class LoopedApp(Protocol):
-    """The part of `RedBroker` that this module uses."""
-
-    @property
-    def calls(self) -> AppLoop: ...
 
 
 class HandlerCall:

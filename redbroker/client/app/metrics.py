@@ -76,7 +76,7 @@ class AppMetrics(Collector):
         loop = self._app.loop
         if loop is None:
             return None
-        if running_loop() is loop:
+        if asyncio._get_running_loop() is loop:
             return self._values()
         reading = self._read_in_loop()
         try:
@@ -136,11 +136,3 @@ def as_subscription(queue: Mapping[str, Any]) -> dict[str, Any]:
         **queue, "topic": queue["queue"], "group": queue["queue"], "skipped": 0, "lag_records": queue["waiting"],
         "lag_s": queue["oldest_waiting_s"], "in_flight": queue["running"], "oldest_s": queue["oldest_running_s"],
     }  # fmt: skip
-
-
-def running_loop() -> asyncio.AbstractEventLoop | None:
-    """Return the event loop that runs in this thread, or None."""
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None

@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 
 @dataclass
 class Counts:
-    """Records of one subscription in this process, by result."""
+    """Records of one subscription, or jobs of one queue, in this process, by result."""
 
     handled: int = 0
     retried: int = 0

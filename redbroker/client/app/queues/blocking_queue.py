@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypedDict, TypeVar, Un
 from redbroker.arguments import check_numbers
 
 if TYPE_CHECKING:
-    from redbroker.client.app.app_loop import AppLoop
+    from redbroker.client.app.app_loop import LoopedApp
     from redbroker.client.app.queues.durations import Duration
     from redbroker.client.app.queues.levels import Priority
     from redbroker.client.app.queues.sent_job import SentJob
@@ -37,13 +37,6 @@ class SendOptions(TypedDict, total=False):
     tz: str
 
 
-class ThreadedApp(Protocol):
-    """The part of `RedBroker` that this module uses."""
-
-    @property
-    def calls(self) -> AppLoop: ...
-
-
 class AsyncQueue(Protocol[Sent]):
     """The part of `Queue` that this module uses."""
 
@@ -54,7 +47,7 @@ class AsyncQueue(Protocol[Sent]):
 class BlockingSentJob:
     """A job that is stored; see `SentJob`."""
 
-    def __init__(self, app: ThreadedApp, job: SentJob) -> None:
+    def __init__(self, app: LoopedApp, job: SentJob) -> None:
         self._app, self._job = app, job
         self.id, self.is_new = job.id, job.is_new
 
@@ -74,7 +67,7 @@ class BlockingQueue(Generic[V]):
     sent = emails.blocking.send(Email("ann"), delay="30m")
     """
 
-    def __init__(self, queue: AsyncQueue[V], app: ThreadedApp) -> None:
+    def __init__(self, queue: AsyncQueue[V], app: LoopedApp) -> None:
         self._queue, self._app = queue, app
 
     def send(self, value: V, **options: Unpack[SendOptions]) -> BlockingSentJob:

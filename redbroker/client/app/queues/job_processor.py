@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from redbroker.client.app.copies import ByteSender, send_to_dlq
 from redbroker.client.app.error_text import LoggedTracebacks, cause_of, line_of
 from redbroker.client.app.handlers import Handler
+from redbroker.client.app.processor import Counts
 from redbroker.client.app.queues.job import Job, TryAgain, id_of, wants_result
 from redbroker.client.app.queues.job_results import encode_error, encode_result, result_type
 from redbroker.client.app.queues.repeated import repeated
@@ -33,18 +33,9 @@ if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
     from redbroker.engine.shares.results import Results
 
-__all__ = ["JobCounts", "JobProcessor"]
+__all__ = ["JobProcessor"]
 
 log = logging.getLogger(__name__)
-
-
-@dataclass
-class JobCounts:
-    """Jobs of one queue in this process, by result."""
-
-    handled: int = 0
-    retried: int = 0
-    dead: int = 0
 
 
 class JobProcessor:
@@ -60,7 +51,7 @@ class JobProcessor:
         self._needs_job = self._handler.needs_context
         self._tracebacks = LoggedTracebacks()
         self._traces = opentelemetry() is not None
-        self.counts = JobCounts()
+        self.counts = Counts()
         self.failures: list[tuple[ConsumerRecord, Exception]] | None = None
         """Failed jobs with their exceptions, if a test sets a list."""
 

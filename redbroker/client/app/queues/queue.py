@@ -21,10 +21,11 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, overload
 
 from typing_extensions import TypeVar
 
+from redbroker.client.app.app_loop import LoopedApp
 from redbroker.client.app.handler_call import sends
 from redbroker.client.app.outbox import DelayedJob, Results
 from redbroker.client.app.queues.awaited_job import AwaitedJob
-from redbroker.client.app.queues.blocking_queue import BlockingQueue, ThreadedApp
+from redbroker.client.app.queues.blocking_queue import BlockingQueue
 from redbroker.client.app.queues.durations import Duration, in_ms
 from redbroker.client.app.queues.job import ID, RESULT, UNIQUE
 from redbroker.client.app.queues.job_results import decode_result, result_type
@@ -60,7 +61,7 @@ KEEP_S = 1.0
 DRAIN_S = 10.0
 
 
-class QueueApp(WaitingApp, ThreadedApp, Protocol):
+class QueueApp(WaitingApp, LoopedApp, Protocol):
     """The part of `RedBroker` that a queue uses."""
 
     @property
