@@ -29,18 +29,20 @@ class FinishedJobs:
 
     def __init__(self, engine: Engine, clock: Clock, membership: ShareMembership, keep_ms: int) -> None:
         self._engine, self._clock, self._membership, self._keep_ms = engine, clock, membership, keep_ms
+        self.busy = False
 
     async def run(self) -> None:
         """Run until cancelled. A tenth of `keep_ms` is between two checks, so that each one deletes few jobs."""
         pause_s = random.uniform(0, CHECK_S_MIN)
         while True:
             await self._clock.sleep(pause_s)
+            self.busy = True
             for topic, number in self._membership.partitions:
                 try:
                     await self.delete(topic, number)
                 except KafkaError as error:
                     log.info("%s:%d: finished jobs will be deleted later: %s", topic.name, number, error)
-            pause_s = max(CHECK_S_MIN, self._keep_ms / 10_000)
+            self.busy, pause_s = False, max(CHECK_S_MIN, self._keep_ms / 10_000)
 
     async def delete(self, topic: Topic, number: int) -> None:
         """Delete the finished jobs of a partition that are old enough."""

@@ -187,7 +187,7 @@ class QueueRunner(Runner):
             not self._running
             and await self.has_started_all()
             and not self._running
-            and not self._dead_jobs
+            and not (self._dead_jobs or self._finished_jobs.busy)
             and all(each.idle for each in self._partitions.values())
             and before == self._ended
         )
