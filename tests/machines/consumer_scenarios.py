@@ -36,17 +36,10 @@ from redbroker.machines.assignors import NONE, Partitions
 from redbroker.machines.classic_group import ClassicGroup, Heartbeat, JoinGroup, Leave, LeaveGroup, SyncGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.group import Delayed, Expire, GroupContext, Refresh, Tick
+from tests.machines.topics import Topic
 from tests.support.later_version import LaterVersion
 
 SETTINGS = Settings(group_initial_rebalance_delay_ms=200, group_min_session_timeout_ms=1_000, group_consumer_max_size=3)
-
-
-@dataclass(frozen=True)
-class Topic:
-    """What state machines need to know about a topic."""
-
-    id: UUID
-    partitions: int
 
 
 @dataclass(frozen=True)

@@ -26,25 +26,15 @@ from redbroker.machines.consumer_group import (
 )
 from redbroker.machines.group import Expire, GroupContext, Refresh, Tick
 from redbroker.wire.consumer_protocol import read_assignment, read_subscription, write_assignment
+from tests.machines.topics import Topic, of
+from tests.support.errors import code_of
 
 SETTINGS = Settings(group_consumer_max_size=5)
 
 
-@dataclass(frozen=True)
-class A:
-    """What the state machine needs to know about a topic."""
-
-    id: UUID
-    partitions: int
-
-
-ORDERS = A(UUID(int=1), 6)
-CLICKS = A(UUID(int=2), 2)
+ORDERS = Topic(UUID(int=1), 6)
+CLICKS = Topic(UUID(int=2), 2)
 TOPICS = {"orders": ORDERS, "clicks": CLICKS}
-
-
-def of(topic: A, *numbers: int) -> Partitions:
-    return frozenset((topic.id.hex, number) for number in numbers)
 
 
 def with_topics(topics: Mapping[str, Any]) -> GroupContext:
@@ -59,6 +49,12 @@ class Story:
         self.topics = dict(topics)
         self.now_ms = 0
         self.touched: frozenset[str] = frozenset()
+
+    @property
+    def now(self) -> ConsumerGroup:
+        """The group, which must exist."""
+        assert self.group is not None
+        return self.group
 
     def apply(self, event: Any) -> Any:
         result = step(self.group, event, self.now_ms, SETTINGS, with_topics(self.topics))
@@ -97,24 +93,21 @@ class Story:
         return self.group.members[member].assigned
 
 
-def error_of(response: Any) -> ErrorCode:
-    assert isinstance(response, KafkaError), response
-    return response.code
+@pytest.fixture
+def story() -> Story:
+    return Story()
 
 
 # --- members and partitions ----------------------------------------------------------------------------------
 
 
-def test_the_first_member_gets_all_partitions_immediately() -> None:
-    story = Story()
+def test_the_first_member_gets_all_partitions_immediately(story: Story) -> None:
     assert story.join("a") == HeartbeatResponse("a", 1, of(ORDERS, *range(6)), reconciled=True)
-    assert story.group is not None
-    assert story.group.state == "Stable"
+    assert story.now.state == "Stable"
     assert story.touched == {"a"}
 
 
-def test_a_second_member_gets_its_half_after_the_first_has_revoked_it() -> None:
-    story = Story()
+def test_a_second_member_gets_its_half_after_the_first_has_revoked_it(story: Story) -> None:
     story.join("a")
     assert story.join("b") == HeartbeatResponse("b", 2, NONE, reconciled=False)
     assert story.heartbeat("a", 1) == HeartbeatResponse("a", 1, of(ORDERS, 0, 1, 2), reconciled=False)
@@ -122,12 +115,10 @@ def test_a_second_member_gets_its_half_after_the_first_has_revoked_it() -> None:
     assert story.heartbeat("a", 1) == HeartbeatResponse("a", 1, None, reconciled=False)
     assert story.heartbeat("a", 1, owned=of(ORDERS, 0, 1, 2)) == HeartbeatResponse("a", 2, None, reconciled=True)
     assert story.heartbeat("b", 2) == HeartbeatResponse("b", 2, of(ORDERS, 3, 4, 5), reconciled=True)
-    assert story.group is not None
-    assert story.group.state == "Stable"
+    assert story.now.state == "Stable"
 
 
-def test_a_heartbeat_with_nothing_new_changes_nothing() -> None:
-    story = Story()
+def test_a_heartbeat_with_nothing_new_changes_nothing(story: Story) -> None:
     story.join("a")
     before = story.group
     assert story.heartbeat("a", 1) == HeartbeatResponse("a", 1)
@@ -136,8 +127,7 @@ def test_a_heartbeat_with_nothing_new_changes_nothing() -> None:
     assert story.touched == frozenset()
 
 
-def test_a_heartbeat_with_all_fields_returns_the_assignment_again() -> None:
-    story = Story()
+def test_a_heartbeat_with_all_fields_returns_the_assignment_again(story: Story) -> None:
     story.join("a")
     everything = of(ORDERS, *range(6))
     response = story.heartbeat("a", 1, rebalance_timeout_ms=1_000, topics=("orders",), owned=everything)
@@ -149,7 +139,7 @@ def test_a_heartbeat_with_all_fields_returns_the_assignment_again() -> None:
 def test_only_the_partitions_of_a_replaced_member_move(
     names: str, leaver: int, partitions: int, taken_over: bool
 ) -> None:
-    story = Story({"orders": A(UUID(int=1), partitions)})
+    story = Story({"orders": Topic(UUID(int=1), partitions)})
     for name in names:
         story.join(name)
         story.settle()
@@ -163,38 +153,33 @@ def test_only_the_partitions_of_a_replaced_member_move(
     assert all(before[name] <= story.has(name) for name in names if name != gone)
 
 
-def test_the_partitions_of_a_member_that_leaves_are_free_immediately() -> None:
-    story = Story()
+def test_the_partitions_of_a_member_that_leaves_are_free_immediately(story: Story) -> None:
     story.join("a")
     story.join("b")
     story.settle()
     assert story.heartbeat("a", -1) == HeartbeatResponse("a", -1)
     assert story.heartbeat("b", 2) == HeartbeatResponse("b", 3, of(ORDERS, *range(6)))
     assert story.heartbeat("b", -1) == HeartbeatResponse("b", -1)
-    assert story.group is not None
-    assert story.group.state == "Empty"
-    assert not story.group.target
+    assert story.now.state == "Empty"
+    assert not story.now.target
 
 
-def test_an_empty_group_keeps_its_epoch() -> None:
-    story = Story()
+def test_an_empty_group_keeps_its_epoch(story: Story) -> None:
     story.join("a")
     story.heartbeat("a", -1)
     assert story.join("a").member_epoch == 3
 
 
-def test_an_expired_member_is_removed() -> None:
-    story = Story()
+def test_an_expired_member_is_removed(story: Story) -> None:
     story.join("a")
     story.join("b")
     story.settle()
     story.apply(Expire(("a", "unknown")))
-    assert error_of(story.heartbeat("a", 2)) == ErrorCode.UNKNOWN_MEMBER_ID
+    assert code_of(story.heartbeat("a", 2)) == ErrorCode.UNKNOWN_MEMBER_ID
     assert story.heartbeat("b", 2).assigned == of(ORDERS, *range(6))
 
 
-def test_expiry_of_unknown_members_changes_nothing() -> None:
-    story = Story()
+def test_expiry_of_unknown_members_changes_nothing(story: Story) -> None:
     story.join("a")
     before = story.group
     story.apply(Expire(("unknown",)))
@@ -207,44 +192,40 @@ def test_only_a_join_creates_a_group() -> None:
         assert step(None, event, 0, SETTINGS, with_topics(TOPICS)).group is None
     assert step(None, ConsumerHeartbeat("a", 1), 0, SETTINGS, with_topics(TOPICS)).group is None
     assert (
-        error_of(step(None, ConsumerHeartbeat("a", -1), 0, SETTINGS, with_topics(TOPICS)).response)
+        code_of(step(None, ConsumerHeartbeat("a", -1), 0, SETTINGS, with_topics(TOPICS)).response)
         == ErrorCode.UNKNOWN_MEMBER_ID
     )
 
 
-def test_a_rejected_join_creates_no_group() -> None:
-    story = Story()
-    assert error_of(story.join("a", assignor="sticky")) == ErrorCode.UNSUPPORTED_ASSIGNOR
-    assert error_of(story.join("a", pattern="(")) == ErrorCode.INVALID_REGULAR_EXPRESSION
+def test_a_rejected_join_creates_no_group(story: Story) -> None:
+    assert code_of(story.join("a", assignor="sticky")) == ErrorCode.UNSUPPORTED_ASSIGNOR
+    assert code_of(story.join("a", pattern="(")) == ErrorCode.INVALID_REGULAR_EXPRESSION
     assert story.group is None
 
 
-def test_a_full_group_rejects_new_members_only() -> None:
-    story = Story()
+def test_a_full_group_rejects_new_members_only(story: Story) -> None:
     for member in "abcde":
         story.join(member)
-    assert error_of(story.join("f")) == ErrorCode.GROUP_MAX_SIZE_REACHED
+    assert code_of(story.join("f")) == ErrorCode.GROUP_MAX_SIZE_REACHED
     assert story.join("a").member_id == "a"
 
 
 # --- epochs ----------------------------------------------------------------------------------------------------
 
 
-def test_a_heartbeat_needs_the_last_epoch_or_the_previous_one_without_other_partitions() -> None:
-    story = Story()
+def test_a_heartbeat_needs_the_last_epoch_or_the_previous_one_without_other_partitions(story: Story) -> None:
     story.join("a")
     story.join("b")
     story.heartbeat("a", 1)
     story.heartbeat("a", 1, owned=of(ORDERS, 0, 1, 2))
-    assert error_of(story.heartbeat("a", 3)) == ErrorCode.FENCED_MEMBER_EPOCH
-    assert error_of(story.heartbeat("a", 1)) == ErrorCode.FENCED_MEMBER_EPOCH
-    assert error_of(story.heartbeat("a", 1, owned=of(ORDERS, 0, 5))) == ErrorCode.FENCED_MEMBER_EPOCH
+    assert code_of(story.heartbeat("a", 3)) == ErrorCode.FENCED_MEMBER_EPOCH
+    assert code_of(story.heartbeat("a", 1)) == ErrorCode.FENCED_MEMBER_EPOCH
+    assert code_of(story.heartbeat("a", 1, owned=of(ORDERS, 0, 5))) == ErrorCode.FENCED_MEMBER_EPOCH
     assert story.heartbeat("a", 1, owned=of(ORDERS, 0, 1)) == HeartbeatResponse("a", 2)
     assert story.touched == {"a"}
 
 
-def test_a_member_can_join_again_with_epoch_0() -> None:
-    story = Story()
+def test_a_member_can_join_again_with_epoch_0(story: Story) -> None:
     story.join("a")
     story.join("b")
     story.settle()
@@ -252,57 +233,49 @@ def test_a_member_can_join_again_with_epoch_0() -> None:
     assert story.join("a") == HeartbeatResponse("a", 2, has)
 
 
-def test_an_unknown_member_is_rejected() -> None:
-    story = Story()
+def test_an_unknown_member_is_rejected(story: Story) -> None:
     story.join("a")
-    assert error_of(story.heartbeat("b", 1)) == ErrorCode.UNKNOWN_MEMBER_ID
-    assert error_of(story.heartbeat("b", -1)) == ErrorCode.UNKNOWN_MEMBER_ID
-    assert error_of(story.heartbeat("a", 1, instance_id="i")) == ErrorCode.UNKNOWN_MEMBER_ID
+    assert code_of(story.heartbeat("b", 1)) == ErrorCode.UNKNOWN_MEMBER_ID
+    assert code_of(story.heartbeat("b", -1)) == ErrorCode.UNKNOWN_MEMBER_ID
+    assert code_of(story.heartbeat("a", 1, instance_id="i")) == ErrorCode.UNKNOWN_MEMBER_ID
 
 
-def test_a_member_that_does_not_revoke_in_time_is_removed() -> None:
-    story = Story()
+def test_a_member_that_does_not_revoke_in_time_is_removed(story: Story) -> None:
     story.join("a")
     story.join("b")
     story.heartbeat("a", 1)
-    assert story.group is not None
-    assert story.group.next_deadline_ms == 1_000
+    assert story.now.next_deadline_ms == 1_000
     story.now_ms = 999
     story.apply(Tick())
-    assert "a" in story.group.members
+    assert "a" in story.now.members
     story.now_ms = 1_000
     story.apply(Tick())
-    assert story.group is not None
-    assert story.group.members.keys() == {"b"}
-    assert story.group.next_deadline_ms is None
+    assert story.now.members.keys() == {"b"}
+    assert story.now.next_deadline_ms is None
     assert story.heartbeat("b", 2).assigned == of(ORDERS, *range(6))
 
 
-def test_a_deadline_that_no_worker_checked_begins_again() -> None:
-    story = Story()
+def test_a_deadline_that_no_worker_checked_begins_again(story: Story) -> None:
     story.join("a")
     story.join("b")
     story.heartbeat("a", 1)
     story.now_ms = 60_000
     story.apply(Tick())
-    assert story.group is not None
-    assert story.group.members.keys() == {"a", "b"}
-    assert story.group.next_deadline_ms == 61_000
+    assert story.now.members.keys() == {"a", "b"}
+    assert story.now.next_deadline_ms == 61_000
 
 
 # --- subscriptions and topics ------------------------------------------------------------------------------------
 
 
-def test_another_subscription_increases_the_epoch() -> None:
-    story = Story()
+def test_another_subscription_increases_the_epoch(story: Story) -> None:
     story.join("a")
     response = story.heartbeat("a", 1, topics=("clicks", "orders"), owned=of(ORDERS, *range(6)))
     assert response == HeartbeatResponse("a", 2, of(ORDERS, *range(6)) | of(CLICKS, 0, 1))
     assert story.heartbeat("a", 2, topics=("orders", "clicks")) == HeartbeatResponse("a", 2)
 
 
-def test_partitions_of_unsubscribed_topics_are_revoked_first() -> None:
-    story = Story()
+def test_partitions_of_unsubscribed_topics_are_revoked_first(story: Story) -> None:
     story.join("a", "orders", "clicks")
     everything = of(ORDERS, *range(6)) | of(CLICKS, 0, 1)
     assert story.heartbeat("a", 1, topics=("clicks",), owned=everything) == HeartbeatResponse(
@@ -311,18 +284,16 @@ def test_partitions_of_unsubscribed_topics_are_revoked_first() -> None:
     assert story.heartbeat("a", 1, owned=of(CLICKS, 0, 1)) == HeartbeatResponse("a", 2)
 
 
-def test_a_topic_that_is_unsubscribed_during_a_revocation_is_also_revoked() -> None:
-    story = Story()
+def test_a_topic_that_is_unsubscribed_during_a_revocation_is_also_revoked(story: Story) -> None:
     story.join("a", "orders", "clicks")
     story.join("b", "orders")
     story.heartbeat("a", 1)
-    held = story.has("a") | story.group.members["a"].revoking  # type: ignore[union-attr]
+    held = story.has("a") | story.now.members["a"].revoking  # type: ignore[union-attr]
     assert held > story.has("a") > of(CLICKS, 0, 1)
     response = story.heartbeat("a", 1, topics=("orders",))
     assert response.assigned is not None
     assert not response.assigned & of(CLICKS, 0, 1)
-    assert story.group is not None
-    assert story.group.members["a"].held == held
+    assert story.now.members["a"].held == held
 
 
 def test_unknown_topics_are_ignored_until_they_exist() -> None:
@@ -332,22 +303,20 @@ def test_unknown_topics_are_ignored_until_they_exist() -> None:
     assert story.heartbeat("a", 1) == HeartbeatResponse("a", 2, of(CLICKS, 0, 1))
 
 
-def test_new_partitions_are_assigned_and_other_topics_are_ignored() -> None:
-    story = Story()
+def test_new_partitions_are_assigned_and_other_topics_are_ignored(story: Story) -> None:
     story.join("a")
     before = story.group
-    story.set_topics({**TOPICS, "clicks": A(CLICKS.id, 9)})
+    story.set_topics({**TOPICS, "clicks": Topic(CLICKS.id, 9)})
     assert story.group is before
-    story.set_topics({**TOPICS, "orders": A(ORDERS.id, 8)})
+    story.set_topics({**TOPICS, "orders": Topic(ORDERS.id, 8)})
     assert story.heartbeat("a", 1) == HeartbeatResponse("a", 2, of(ORDERS, *range(8)))
 
 
-def test_a_deleted_topic_is_revoked_and_a_new_one_with_its_name_is_assigned() -> None:
-    story = Story()
+def test_a_deleted_topic_is_revoked_and_a_new_one_with_its_name_is_assigned(story: Story) -> None:
     story.join("a", "clicks")
-    story.set_topics({"clicks": A(UUID(int=3), 2)})
+    story.set_topics({"clicks": Topic(UUID(int=3), 2)})
     assert story.heartbeat("a", 1) == HeartbeatResponse("a", 1, NONE, reconciled=False)
-    assert story.heartbeat("a", 1, owned=NONE) == HeartbeatResponse("a", 2, of(A(UUID(int=3), 2), 0, 1))
+    assert story.heartbeat("a", 1, owned=NONE) == HeartbeatResponse("a", 2, of(Topic(UUID(int=3), 2), 0, 1))
     story.set_topics({})
     assert story.heartbeat("a", 2, owned=NONE) == HeartbeatResponse("a", 3, NONE)
 
@@ -355,13 +324,12 @@ def test_a_deleted_topic_is_revoked_and_a_new_one_with_its_name_is_assigned() ->
 def test_a_pattern_matches_whole_names_and_new_topics() -> None:
     story = Story({"eu.orders": ORDERS, "eu.orders.old": CLICKS})
     assert story.join("a", topics=None, pattern=r"\w+\.orders").assigned == of(ORDERS, *range(6))
-    us = A(UUID(int=4), 1)
+    us = Topic(UUID(int=4), 1)
     story.set_topics({"eu.orders": ORDERS, "us.orders": us})
     assert story.heartbeat("a", 1) == HeartbeatResponse("a", 2, of(ORDERS, *range(6)) | of(us, 0))
 
 
-def test_an_empty_pattern_removes_the_pattern() -> None:
-    story = Story()
+def test_an_empty_pattern_removes_the_pattern(story: Story) -> None:
     story.join("a", pattern="")
     assert story.has("a") == of(ORDERS, *range(6))
     story.heartbeat("a", 1, pattern="clicks")
@@ -370,29 +338,24 @@ def test_an_empty_pattern_removes_the_pattern() -> None:
     assert story.has("a") == of(ORDERS, *range(6))
 
 
-def test_a_member_needs_no_topic() -> None:
-    story = Story()
+def test_a_member_needs_no_topic(story: Story) -> None:
     assert story.join("a", topics=()) == HeartbeatResponse("a", 1, NONE)
-    assert story.group is not None
-    assert story.group.state == "Stable"
+    assert story.now.state == "Stable"
 
 
-def test_the_assignor_that_most_members_request_is_used() -> None:
-    story = Story()
+def test_the_assignor_that_most_members_request_is_used(story: Story) -> None:
     story.join("b", "orders", "clicks", assignor="range")
     story.join("a", "orders", "clicks")
     story.settle()
-    assert story.group is not None
-    assert story.group.assignor == "range"
+    assert story.now.assignor == "range"
     assert story.has("a") == of(ORDERS, 0, 1, 2) | of(CLICKS, 0)
-    assert error_of(story.heartbeat("a", 2, assignor="sticky")) == ErrorCode.UNSUPPORTED_ASSIGNOR
+    assert code_of(story.heartbeat("a", 2, assignor="sticky")) == ErrorCode.UNSUPPORTED_ASSIGNOR
 
 
 # --- static members ------------------------------------------------------------------------------------------------
 
 
-def test_a_static_member_that_restarts_keeps_its_partitions() -> None:
-    story = Story()
+def test_a_static_member_that_restarts_keeps_its_partitions(story: Story) -> None:
     story.join("a1", instance_id="pod-0")
     story.join("b", instance_id="pod-1")
     story.settle()
@@ -400,31 +363,27 @@ def test_a_static_member_that_restarts_keeps_its_partitions() -> None:
     assert story.heartbeat("a1", -2, instance_id="pod-0") == HeartbeatResponse("a1", -2)
     assert story.heartbeat("b", 2, instance_id="pod-1") == HeartbeatResponse("b", 2)
     assert story.join("a2", instance_id="pod-0") == HeartbeatResponse("a2", 2, has)
-    assert error_of(story.heartbeat("a1", 2, instance_id="pod-0")) == ErrorCode.FENCED_INSTANCE_ID
-    assert error_of(story.heartbeat("a1", -1, instance_id="pod-0")) == ErrorCode.FENCED_INSTANCE_ID
-    assert story.group is not None
-    assert story.group.state == "Stable"
-    assert story.group.epoch == 2
+    assert code_of(story.heartbeat("a1", 2, instance_id="pod-0")) == ErrorCode.FENCED_INSTANCE_ID
+    assert code_of(story.heartbeat("a1", -1, instance_id="pod-0")) == ErrorCode.FENCED_INSTANCE_ID
+    assert story.now.state == "Stable"
+    assert story.now.epoch == 2
 
 
-def test_a_static_member_can_keep_its_member_id() -> None:
-    story = Story()
+def test_a_static_member_can_keep_its_member_id(story: Story) -> None:
     story.join("a", instance_id="pod-0")
     story.heartbeat("a", -2, instance_id="pod-0")
-    assert error_of(story.heartbeat("a", 1, instance_id="pod-0")) == ErrorCode.FENCED_MEMBER_EPOCH
+    assert code_of(story.heartbeat("a", 1, instance_id="pod-0")) == ErrorCode.FENCED_MEMBER_EPOCH
     assert story.join("a", instance_id="pod-0") == HeartbeatResponse("a", 1, of(ORDERS, *range(6)))
 
 
-def test_an_instance_id_in_use_is_rejected() -> None:
-    story = Story()
+def test_an_instance_id_in_use_is_rejected(story: Story) -> None:
     story.join("a", instance_id="pod-0")
     before = story.group
-    assert error_of(story.join("b", instance_id="pod-0")) == ErrorCode.UNRELEASED_INSTANCE_ID
+    assert code_of(story.join("b", instance_id="pod-0")) == ErrorCode.UNRELEASED_INSTANCE_ID
     assert story.group is before
 
 
-def test_a_static_member_that_does_not_return_is_removed_when_its_session_expires() -> None:
-    story = Story()
+def test_a_static_member_that_does_not_return_is_removed_when_its_session_expires(story: Story) -> None:
     story.join("a", instance_id="pod-0")
     story.join("b")
     story.settle()
@@ -433,19 +392,16 @@ def test_a_static_member_that_does_not_return_is_removed_when_its_session_expire
     assert story.heartbeat("b", 2).assigned == of(ORDERS, *range(6))
 
 
-def test_a_static_member_that_leaves_temporarily_completes_its_revocation() -> None:
-    story = Story()
+def test_a_static_member_that_leaves_temporarily_completes_its_revocation(story: Story) -> None:
     story.join("a", instance_id="pod-0")
     story.join("b")
     story.heartbeat("a", 1, instance_id="pod-0")
     story.heartbeat("a", -2, instance_id="pod-0")
     assert story.heartbeat("b", 2).assigned == of(ORDERS, 3, 4, 5)
-    assert story.group is not None
-    assert story.group.next_deadline_ms is None
+    assert story.now.next_deadline_ms is None
 
 
-def test_a_static_member_can_join_a_full_group_again() -> None:
-    story = Story()
+def test_a_static_member_can_join_a_full_group_again(story: Story) -> None:
     for member in "abcde":
         story.join(member, instance_id=f"pod-{member}")
     story.heartbeat("a", -2, instance_id="pod-a")
@@ -455,12 +411,10 @@ def test_a_static_member_can_join_a_full_group_again() -> None:
 # --- sessions and owners ---------------------------------------------------------------------------------------------
 
 
-def test_sessions_contain_what_heartbeats_need() -> None:
-    story = Story()
+def test_sessions_contain_what_heartbeats_need(story: Story) -> None:
     story.join("a", instance_id="pod-0")
     story.join("b")
-    assert story.group is not None
-    sessions = story.group.sessions()
+    sessions = story.now.sessions()
     timeout_ms = SETTINGS.group_consumer_session_timeout_ms
     assert sessions["a"][:3] == (timeout_ms, 1, "pod-0")
     assert sessions["b"][:3] == (timeout_ms, 2, None)
@@ -468,37 +422,30 @@ def test_sessions_contain_what_heartbeats_need() -> None:
     assert not sessions["b"].reconciled
     assert not sessions["a"].classic
     story.settle()
-    assert all(each.reconciled for each in story.group.sessions().values())
+    assert all(each.reconciled for each in story.now.sessions().values())
 
 
-def test_a_member_can_have_its_own_session_timeout() -> None:
-    story = Story()
+def test_a_member_can_have_its_own_session_timeout(story: Story) -> None:
     story.join("a", session_timeout_ms=900)
     story.join("b")
     story.settle()
-    assert story.group is not None
-    timeouts = {name: each.timeout_ms for name, each in from_json(story.group.to_json()).sessions().items()}
+    timeouts = {name: each.timeout_ms for name, each in from_json(story.now.to_json()).sessions().items()}
     assert timeouts == {"a": 900, "b": SETTINGS.group_consumer_session_timeout_ms}
     story.join("a")
-    assert story.group.sessions()["a"].timeout_ms == timeouts["b"]
+    assert story.now.sessions()["a"].timeout_ms == timeouts["b"]
 
 
-def test_owners_contain_topic_member_epoch_and_host() -> None:
-    story = Story()
+def test_owners_contain_topic_member_epoch_and_host(story: Story) -> None:
     story.join("a", "clicks", client_id="app")
-    assert story.group is not None
-    assert story.group.owners() == {"clicks:0": "a 1 app 10.0.0.1", "clicks:1": "a 1 app 10.0.0.1"}
+    assert story.now.owners() == {"clicks:0": "a 1 app 10.0.0.1", "clicks:1": "a 1 app 10.0.0.1"}
 
 
-def test_a_group_is_subscribed_to_the_names_and_matches_of_its_members() -> None:
-    story = Story()
+def test_a_group_is_subscribed_to_the_names_and_matches_of_its_members(story: Story) -> None:
     story.join("a", "orders", "later")
     story.join("b", topics=None, pattern="cli.*")
-    assert story.group is not None
-    assert [story.group.subscribed(topic) for topic in ("orders", "later", "clicks", "other")] == [True] * 3 + [False]
+    assert [story.now.subscribed(topic) for topic in ("orders", "later", "clicks", "other")] == [True] * 3 + [False]
     story.heartbeat("b", -1)
-    assert story.group is not None
-    assert not story.group.subscribed("clicks")
+    assert not story.now.subscribed("clicks")
 
 
 # --- any order of events ------------------------------------------------------------------------------------------
@@ -632,9 +579,9 @@ class AnyOrder(RuleBasedStateMachine):
         old = topics["orders"]
         topics["orders"] = replace(old, partitions=max(orders, old.partitions))
         if anew:
-            topics["orders"] = A(UUID(int=old.id.int + 100), orders)
+            topics["orders"] = Topic(UUID(int=old.id.int + 100), orders)
         if later:
-            topics["later"] = A(UUID(int=9), max(later, getattr(topics.get("later"), "partitions", 0)))
+            topics["later"] = Topic(UUID(int=9), max(later, getattr(topics.get("later"), "partitions", 0)))
         self.story.set_topics(topics)
 
     @rule()
@@ -685,7 +632,7 @@ TestAnyOrder.settings = hypothesis_settings(max_examples=60, stateful_step_count
 def test_two_hundred_members_join_quickly(members: int) -> None:
     import time
 
-    story = Story({"orders": A(UUID(int=1), 400)})
+    story = Story({"orders": Topic(UUID(int=1), 400)})
     began = time.process_time()
     for number in range(members):
         step_result = step(

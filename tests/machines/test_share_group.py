@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
 
+import pytest
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -15,40 +15,36 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from redbroker.config import Settings
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import HeartbeatResponse
-from redbroker.machines.assignors import NONE, Partitions
+from redbroker.machines.assignors import NONE
 from redbroker.machines.group import Expire, GroupContext, Refresh, Tick
 from redbroker.machines.share_group import ShareGroup, ShareHeartbeat, from_json, step
 from redbroker.wire.consumer_protocol import read_assignment, read_subscription, write_assignment
+from tests.machines.topics import Topic, of
+from tests.support.errors import code_of
 from tests.support.later_version import LaterVersion
 
 SETTINGS = Settings(group_share_max_size=4)
 
 
-@dataclass(frozen=True)
-class A:
-    """What the state machine needs to know about a topic."""
-
-    id: UUID
-    partitions: int
-
-
-JOBS, MAILS = A(UUID(int=1), 4), A(UUID(int=2), 1)
-
-
-def of(topic: A, *numbers: int) -> Partitions:
-    return frozenset((topic.id.hex, number) for number in numbers)
+JOBS, MAILS = Topic(UUID(int=1), 4), Topic(UUID(int=2), 1)
 
 
 class Story:
     """A group, and a method for each event that returns the response."""
 
-    def __init__(self, **topics: A) -> None:
+    def __init__(self, **topics: Topic) -> None:
         self.group: ShareGroup | None = None
         self.topics: Mapping[str, Any] = topics or {"jobs": JOBS, "mails": MAILS}
         self.settings, self.now_ms = SETTINGS, 0
         self.woken = False
         self.later = LaterVersion()
         self.touched: frozenset[str] = frozenset()
+
+    @property
+    def now(self) -> ShareGroup:
+        """The group, which must exist."""
+        assert self.group is not None
+        return self.group
 
     def apply(self, event: Any) -> Any:
         context = GroupContext(self.topics, read_subscription, read_assignment, write_assignment)
@@ -67,13 +63,12 @@ class Story:
         return self.beat(member, 0, topics=topics or ("jobs",), **fields)
 
 
-def error_of(response: Any) -> ErrorCode:
-    assert isinstance(response, KafkaError), response
-    return response.code
+@pytest.fixture
+def story() -> Story:
+    return Story()
 
 
-def test_members_get_their_partitions_with_the_next_heartbeat() -> None:
-    story = Story()
+def test_members_get_their_partitions_with_the_next_heartbeat(story: Story) -> None:
     assert story.join("a") == HeartbeatResponse("a", 1, of(JOBS, 0, 1, 2, 3))
     assert story.join("b") == HeartbeatResponse("b", 2, of(JOBS, 2, 3))
     assert story.woken
@@ -85,13 +80,11 @@ def test_members_get_their_partitions_with_the_next_heartbeat() -> None:
     assert story.beat("a", 2, topics=("jobs",)) == HeartbeatResponse("a", 2, of(JOBS, 0, 1))
 
 
-def test_a_partition_can_have_several_readers() -> None:
-    story = Story()
+def test_a_partition_can_have_several_readers(story: Story) -> None:
     assert [story.join(member, "mails").assigned for member in "abc"] == [of(MAILS, 0)] * 3
 
 
-def test_the_partitions_of_a_member_that_leaves_or_expires_are_assigned_again() -> None:
-    story = Story()
+def test_the_partitions_of_a_member_that_leaves_or_expires_are_assigned_again(story: Story) -> None:
     for member in "abc":
         story.join(member)
     assert story.beat("a", -1) == HeartbeatResponse("a", -1)
@@ -99,22 +92,20 @@ def test_the_partitions_of_a_member_that_leaves_or_expires_are_assigned_again() 
     story.apply(Expire(("b", "unknown")))
     assert story.beat("c", 3).assigned == of(JOBS, 0, 1, 2, 3)
     story.beat("c", -1)
-    assert story.group is not None
-    assert (story.group.state, story.group.epoch, story.group.target_epoch, story.group.target) == ("Empty", 6, 6, {})
+    assert (story.now.state, story.now.epoch, story.now.target_epoch, story.now.target) == ("Empty", 6, 6, {})
     assert story.join("a").member_epoch == 7
 
 
-def test_a_heartbeat_needs_the_last_epoch_or_the_previous_one() -> None:
-    story = Story()
+def test_a_heartbeat_needs_the_last_epoch_or_the_previous_one(story: Story) -> None:
     for member in "abc":
         story.join(member)
         story.beat("a", story.group.members["a"].epoch)  # type: ignore[union-attr]
     assert story.beat("a", 2) == HeartbeatResponse("a", 3)
     assert story.touched == {"a"}
-    assert error_of(story.beat("a", 1)) is ErrorCode.FENCED_MEMBER_EPOCH
-    assert error_of(story.beat("a", 4)) is ErrorCode.FENCED_MEMBER_EPOCH
-    assert error_of(story.beat("d", 3)) is ErrorCode.UNKNOWN_MEMBER_ID
-    assert error_of(story.beat("d", -1)) is ErrorCode.UNKNOWN_MEMBER_ID
+    assert code_of(story.beat("a", 1)) is ErrorCode.FENCED_MEMBER_EPOCH
+    assert code_of(story.beat("a", 4)) is ErrorCode.FENCED_MEMBER_EPOCH
+    assert code_of(story.beat("d", 3)) is ErrorCode.UNKNOWN_MEMBER_ID
+    assert code_of(story.beat("d", -1)) is ErrorCode.UNKNOWN_MEMBER_ID
     assert not story.touched
     assert story.join("a") == HeartbeatResponse("a", 3, story.group.members["a"].assigned)  # type: ignore[union-attr]
     assert story.touched == {"a"}
@@ -125,67 +116,59 @@ def test_only_a_join_creates_a_group() -> None:
         story = Story()
         response = story.apply(event)
         assert story.group is None
-        assert response is None or error_of(response) is ErrorCode.UNKNOWN_MEMBER_ID
+        assert response is None or code_of(response) is ErrorCode.UNKNOWN_MEMBER_ID
 
 
-def test_a_full_group_rejects_new_members_only() -> None:
-    story = Story()
+def test_a_full_group_rejects_new_members_only(story: Story) -> None:
     for member in "abcd":
         story.join(member)
-    assert error_of(story.join("e")) is ErrorCode.GROUP_MAX_SIZE_REACHED
+    assert code_of(story.join("e")) is ErrorCode.GROUP_MAX_SIZE_REACHED
     assert story.join("a").member_epoch == 4
 
 
-def test_another_subscription_and_other_topics_increase_the_epoch() -> None:
-    story = Story()
+def test_another_subscription_and_other_topics_increase_the_epoch(story: Story) -> None:
     story.join("a")
     assert story.beat("a", 1, topics=("mails", "new")) == HeartbeatResponse("a", 2, of(MAILS, 0))
-    story.topics = {"new": A(UUID(int=3), 1), "mails": A(MAILS.id, 2), "jobs": A(JOBS.id, 9)}
+    story.topics = {"new": Topic(UUID(int=3), 1), "mails": Topic(MAILS.id, 2), "jobs": Topic(JOBS.id, 9)}
     story.apply(Refresh())
     assert story.woken
-    assert story.beat("a", 2) == HeartbeatResponse("a", 3, of(MAILS, 0, 1) | of(A(UUID(int=3), 1), 0))
-    story.topics = {"mails": A(MAILS.id, 2)}
+    assert story.beat("a", 2) == HeartbeatResponse("a", 3, of(MAILS, 0, 1) | of(Topic(UUID(int=3), 1), 0))
+    story.topics = {"mails": Topic(MAILS.id, 2)}
     story.apply(Refresh())
     assert story.beat("a", 3) == HeartbeatResponse("a", 4, of(MAILS, 0, 1))
 
 
-def test_a_group_remembers_what_it_has_read_until_the_topic_is_deleted() -> None:
-    story = Story()
+def test_a_group_remembers_what_it_has_read_until_the_topic_is_deleted(story: Story) -> None:
     story.join("a", "mails", "new")
     story.beat("a", 1, topics=("jobs",))
     story.beat("a", -1)
-    assert story.group is not None
-    assert story.group.read_topics == {"jobs", "mails"}
-    story.topics = {"new": A(UUID(int=3), 1), "jobs": JOBS}
+    assert story.now.read_topics == {"jobs", "mails"}
+    story.topics = {"new": Topic(UUID(int=3), 1), "jobs": JOBS}
     story.join("a", "new")
-    assert story.group.read_topics == {"jobs", "new"}
+    assert story.now.read_topics == {"jobs", "new"}
 
 
-def test_changes_within_the_assignment_interval_are_assigned_together() -> None:
-    story = Story()
+def test_changes_within_the_assignment_interval_are_assigned_together(story: Story) -> None:
     story.settings = SETTINGS.model_copy(update={"group_share_assignment_interval_ms": 1_000})
     story.now_ms = 5_000
     story.join("a")
     story.now_ms = 5_500
     assert story.join("b") == HeartbeatResponse("b", 1, NONE)
     assert story.beat("a", 1, topics=("mails",)) == HeartbeatResponse("a", 1, NONE)
-    assert story.group is not None
-    assert story.group.next_deadline_ms == 6_000
-    assert not any(each.reconciled for each in story.group.sessions().values())
+    assert story.now.next_deadline_ms == 6_000
+    assert not any(each.reconciled for each in story.now.sessions().values())
     story.now_ms = 6_000
     story.apply(Tick())
     assert story.woken
-    assert story.group.next_deadline_ms is None
+    assert story.now.next_deadline_ms is None
     assert story.beat("a", 1) == HeartbeatResponse("a", 3, of(MAILS, 0))
     assert story.beat("b", 1) == HeartbeatResponse("b", 3, of(JOBS, 0, 1, 2, 3))
 
 
-def test_sessions_have_the_timeout_of_the_group_or_their_own() -> None:
-    story = Story()
+def test_sessions_have_the_timeout_of_the_group_or_their_own(story: Story) -> None:
     story.join("a", session_timeout_ms=900)
     story.join("b")
-    assert story.group is not None
-    sessions = story.group.sessions()
+    sessions = story.now.sessions()
     assert {name: (each.timeout_ms, each.epoch, each.reconciled) for name, each in sessions.items()} == {
         "a": (900, 1, False), "b": (SETTINGS.group_share_session_timeout_ms, 2, True),
     }  # fmt: skip
@@ -227,7 +210,7 @@ class AnyOrder(RuleBasedStateMachine):
 
     @rule(jobs=st.integers(1, 6), later=st.integers(0, 2))
     def change_topics(self, jobs: int, later: int) -> None:
-        self.story.topics = {"jobs": A(JOBS.id, jobs), "mails": MAILS, "later": A(UUID(int=9), later)}
+        self.story.topics = {"jobs": Topic(JOBS.id, jobs), "mails": MAILS, "later": Topic(UUID(int=9), later)}
         self.story.apply(Refresh())
 
     @invariant()

@@ -4,21 +4,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from uuid import UUID
 
 import pytest
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode
 from redbroker.machines import subscriptions
 from redbroker.machines.subscriptions import OWNER_END, PATTERN_LENGTH_MAX, Known, matcher, resolve
-
-
-@dataclass(frozen=True)
-class Topic:
-    id: UUID
-    partitions: int
-
+from tests.machines.topics import Topic
+from tests.support.errors import raises_code
 
 CATALOGUE = {name: Topic(UUID(int=number), number) for number, name in enumerate(("a", "ab", "b"), 1)}
 
@@ -48,9 +42,8 @@ def test_patterns_are_matched_again_only_after_the_topics_change(monkeypatch: py
 
 @pytest.mark.parametrize("pattern", ["(", "(?=a)", "(?<!a)b", r"(a)\1", "a" * (PATTERN_LENGTH_MAX + 1), "(" * 5_000])
 def test_an_invalid_pattern_is_rejected_with_an_explanation(pattern: str, capfd: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(KafkaError) as caught:
+    with raises_code(ErrorCode.INVALID_REGULAR_EXPRESSION) as caught:
         matcher(pattern)
-    assert caught.value.code == ErrorCode.INVALID_REGULAR_EXPRESSION
     assert len(caught.value.message) < 1_000
     assert "Error parsing" not in capfd.readouterr().err
 
@@ -64,9 +57,8 @@ def test_malicious_patterns_take_linear_time(pattern: str) -> None:
 
 
 def test_a_pattern_that_needs_too_much_memory_is_rejected() -> None:
-    with pytest.raises(KafkaError) as caught:
+    with raises_code(ErrorCode.INVALID_REGULAR_EXPRESSION):
         matcher("((a{1000}){1000}){1000}")
-    assert caught.value.code == ErrorCode.INVALID_REGULAR_EXPRESSION
 
 
 def test_a_search_of_a_principal_finds_only_visible_topics() -> None:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode
 from redbroker.security.quotas import (
     CONNECTIONS,
     CONSUMER_BYTES,
@@ -22,6 +22,7 @@ from redbroker.security.quotas import (
     entity_of,
     names_of,
 )
+from tests.support.errors import raises_code
 
 ORDER = [
     QuotaEntity("alice", "etl"), QuotaEntity("alice", ""), QuotaEntity("alice"), QuotaEntity("", "etl"),
@@ -79,9 +80,8 @@ def test_an_address_has_one_spelling() -> None:
     [{}, {"host": "x"}, {"user": ""}, {"user": "x", "ip": "127.0.0.1"}, {"ip": "1.2.3.400"}, {"client-id": "x" * 256}],
 )
 def test_invalid_entities_are_rejected(entity: dict[str, str | None]) -> None:
-    with pytest.raises(KafkaError) as raised:
+    with raises_code(ErrorCode.INVALID_REQUEST):
         entity_of(entity)
-    assert raised.value.code == ErrorCode.INVALID_REQUEST
 
 
 USER, ADDRESS = QuotaEntity("alice"), QuotaEntity(ip="127.0.0.1")
@@ -103,6 +103,5 @@ def test_valid_quotas() -> None:
     ],
 )  # fmt: skip
 def test_invalid_quotas_are_rejected(entity: QuotaEntity, key: str, value: float) -> None:
-    with pytest.raises(KafkaError) as raised:
+    with raises_code(ErrorCode.INVALID_REQUEST):
         check_quota(entity, key, value)
-    assert raised.value.code == ErrorCode.INVALID_REQUEST

@@ -16,6 +16,7 @@ import pytest
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire import codecs
 from redbroker.wire.compression import CODECS, GZIP, LZ4, NONE, SNAPPY, ZSTD, compress, decompress
+from tests.support.errors import raises_code
 
 ROOM = 8 * 1024 * 1024
 SAMPLES = [b"", b"a", b"abc" * 50_000, os.urandom(100_000), bytes(3_000_000)]
@@ -87,9 +88,8 @@ def test_several_gzip_members_are_read_as_one() -> None:
 @pytest.mark.parametrize("codec", [-1, 5, 7])
 def test_an_unknown_codec_is_rejected(codec: int) -> None:
     for attempt in (lambda: compress(codec, b""), lambda: decompress(codec, b"", 9)):
-        with pytest.raises(KafkaError) as caught:
+        with raises_code(ErrorCode.UNSUPPORTED_COMPRESSION_TYPE):
             attempt()
-        assert caught.value.code == ErrorCode.UNSUPPORTED_COMPRESSION_TYPE
 
 
 @pytest.mark.parametrize("codec", [NONE, GZIP, SNAPPY, LZ4, ZSTD])
@@ -97,9 +97,8 @@ def test_the_size_limit_is_exact(codec: int) -> None:
     data = bytes(range(256)) * 1000
     packed = compress(codec, data)
     assert decompress(codec, packed, len(data)) == data
-    with pytest.raises(KafkaError, match="more than") as caught:
+    with raises_code(ErrorCode.CORRUPT_MESSAGE, match="more than"):
         decompress(codec, packed, len(data) - 1)
-    assert caught.value.code == ErrorCode.CORRUPT_MESSAGE
 
 
 @every_codec
@@ -107,9 +106,8 @@ def test_a_small_batch_cannot_use_much_memory(codec: int) -> None:
     bomb = compress(codec, bytes(50_000_000))
     tracemalloc.start()
     try:
-        with pytest.raises(KafkaError) as caught:
+        with raises_code(ErrorCode.CORRUPT_MESSAGE):
             decompress(codec, bomb, 1_000_000)
-        assert caught.value.code == ErrorCode.CORRUPT_MESSAGE
         assert tracemalloc.get_traced_memory()[1] < 6_000_000 + 2 * len(bomb)
     finally:
         tracemalloc.stop()

@@ -28,6 +28,7 @@ from redbroker.wire.records import (
     with_producer,
 )
 from redbroker.wire.validation import check_produced
+from tests.support.errors import raises_code
 
 ROOM = 1 << 20
 NOW_MS = 1_700_000_000_000
@@ -168,9 +169,8 @@ def test_records_without_keys_are_found() -> None:
 @every_codec
 def test_records_above_the_size_limit_are_corrupt(codec: str) -> None:
     batch = build_batch([Record(0, NOW_MS, None, bytes(100_000))], codec)
-    with pytest.raises(KafkaError) as caught:
+    with raises_code(ErrorCode.CORRUPT_MESSAGE):
         list(iter_records(batch, bytes_max=99_999))
-    assert caught.value.code == ErrorCode.CORRUPT_MESSAGE
 
 
 @pytest.mark.parametrize(
@@ -179,9 +179,8 @@ def test_records_above_the_size_limit_are_corrupt(codec: str) -> None:
     ids=["empty", "half a header", "cut short", "old magic", "no length"],
 )
 def test_a_malformed_batch_cannot_be_decoded(batch: bytes) -> None:
-    with pytest.raises(KafkaError) as caught:
+    with raises_code(ErrorCode.CORRUPT_MESSAGE):
         list(iter_records(batch))
-    assert caught.value.code == ErrorCode.CORRUPT_MESSAGE
 
 
 def test_random_bytes_after_a_header_raise_only_corrupt_message() -> None:

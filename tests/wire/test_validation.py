@@ -16,6 +16,7 @@ from redbroker.wire.compression import CODECS
 from redbroker.wire.record_set import is_compiled
 from redbroker.wire.records import HEADER_BYTES, Record, batch_of_payload, build_batch, iter_records, read_header
 from redbroker.wire.validation import FRESH_MS, check_produced, largest_timestamp, recompress
+from tests.support.errors import raises_code
 
 ROOM = 1 << 20
 NOW_MS = 1_800_000_000_000
@@ -188,26 +189,23 @@ def test_correct_batches_are_not_decompressed(codec: str, monkeypatch: pytest.Mo
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("codec", ["none", "zstd"])
 def test_a_wrong_record_count_is_rejected(codec: str, count: int) -> None:
-    with pytest.raises(KafkaError) as caught:
+    with raises_code(ErrorCode.INVALID_RECORD):
         largest(batch_with(-1, codec, NOW_MS, NOW_MS + 1, count=count))
-    assert caught.value.code is ErrorCode.INVALID_RECORD
 
 
 @pytest.mark.parametrize("count", [1_000, 2**31 - 1])
 def test_a_compressed_batch_cannot_claim_many_records(count: int) -> None:
     batch = batch_of_payload(b"garbage", count, count - 1, NOW_MS - 1, NOW_MS, "gzip")
-    with pytest.raises(KafkaError) as caught:
+    with raises_code(ErrorCode.INVALID_RECORD):
         largest(batch)
-    assert caught.value.code is ErrorCode.INVALID_RECORD
 
 
 @compiled
 def test_malformed_records_are_rejected_if_their_header_is_plausible() -> None:
     batch = bytearray(batch_with(NOW_MS, "none", NOW_MS, NOW_MS))
     batch[61] += 2  # the first record's length
-    with pytest.raises(KafkaError) as caught:
+    with raises_code(ErrorCode.INVALID_RECORD):
         largest(bytes(batch))
-    assert caught.value.code is ErrorCode.INVALID_RECORD
 
 
 @every_codec
@@ -223,10 +221,8 @@ def test_recompressing_changes_only_the_codec(codec: str, wanted: str) -> None:
 
 def test_a_recompressed_batch_respects_the_size_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     batch = build_batch([Record(0, NOW_MS, None, bytes(1_000_000))], "zstd")
-    with pytest.raises(KafkaError, match=r"max\.message\.bytes") as caught:
+    with raises_code(ErrorCode.MESSAGE_TOO_LARGE, match=r"max\.message\.bytes"):
         recompress(batch, read_header(batch), CODECS["none"], None, 900_000)
-    assert caught.value.code is ErrorCode.MESSAGE_TOO_LARGE
     monkeypatch.setattr(validation, "RECORDS_BYTES_MAX", 100_000)
-    with pytest.raises(KafkaError, match="more than 100000 bytes") as caught:
+    with raises_code(ErrorCode.INVALID_RECORD, match="more than 100000 bytes"):
         recompress(batch, read_header(batch), CODECS["gzip"], None, 900_000)
-    assert caught.value.code is ErrorCode.INVALID_RECORD
