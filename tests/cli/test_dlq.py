@@ -74,8 +74,7 @@ def test_an_app_handles_a_resent_dead_letter(storage: Server) -> None:
             await until(lambda: done(app))
 
     async def is_dead(app: RedBroker) -> bool:
-        topic = app.connection.engine.topics.get("visits.dlq")
-        assert topic
+        topic = app.connection.engine.topics.all()["visits.dlq"]
         return (await dead_letters.waiting_in(app.connection.engine, topic))[0] == 1
 
     async def is_handled(_: RedBroker) -> bool:
@@ -177,8 +176,7 @@ def test_an_undecodable_batch_does_not_hide_other_letters(
     async def fill() -> None:
         async with Connection(storage.unix_url) as connection:
             for name in ("dead", "orders"):
-                topic = connection.engine.topics.get(name)
-                assert topic
+                topic = connection.engine.topics.all()[name]
                 await connection.engine.log.append([Append.of(topic, 0, batch)], acks=1, timeout_ms=5_000)
 
     asyncio.run(fill())

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
+from tests.support.programs import run_program
 
 PROGRAM = """
 import gc
@@ -16,5 +15,4 @@ print(gc.get_threshold()[0], gc.get_freeze_count() > 0)
 
 
 def test_a_tuned_worker_collects_garbage_less_often() -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True, timeout=30)
-    assert done.stdout.split() == ["10000", "True"]
+    assert run_program(PROGRAM).split() == ["10000", "True"]

@@ -11,18 +11,16 @@ from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import Commit
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import TopicPartition
+from tests.support.errors import raises_code
 from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_a_topic_is_created_changed_trimmed_and_deleted(valkey: Server) -> None:
     async with Connection(valkey.unix_url) as connection, Admin(connection) as admin, Producer(connection) as producer:
         await admin.create_topic("orders", 2, {"retention.ms": 1000})
         await admin.create_topic("orders", if_not_exists=True)
-        with pytest.raises(KafkaError) as duplicate:
+        with raises_code(ErrorCode.TOPIC_ALREADY_EXISTS):
             await admin.create_topic("orders")
-        assert duplicate.value.code is ErrorCode.TOPIC_ALREADY_EXISTS
         await admin.create_topic("never", validate_only=True)
         assert await admin.list_topics() == {"orders": 2}
 
@@ -54,14 +52,12 @@ async def test_errors_for_unknown_names_suggest_similar_ones(valkey: Server) -> 
             await admin.delete_topic("order")
         with pytest.raises(KafkaError, match="orders has partitions 0 to 0, not 1"):
             await admin.trim({TopicPartition("orders", 1): 0})
-        with pytest.raises(KafkaError) as wrong:
+        with raises_code(ErrorCode.INVALID_CONFIG):
             await admin.alter_configs("orders", {"retention.mss": "1"})
-        assert wrong.value.code is ErrorCode.INVALID_CONFIG
         with pytest.raises(KafkaError, match=r"There is no group billing\."):
             await admin.describe_group("billing")
-        with pytest.raises(KafkaError) as unknown:
+        with raises_code(ErrorCode.GROUP_ID_NOT_FOUND):
             await admin.delete_group("billing")
-        assert unknown.value.code is ErrorCode.GROUP_ID_NOT_FOUND
     with pytest.raises(RuntimeError, match="not open"):
         await admin.list_topics()
 

@@ -9,8 +9,6 @@ import pytest
 
 from redbroker.client.clock import Clock, ManualClock
 
-pytestmark = pytest.mark.anyio
-
 
 async def test_the_system_clock_sleeps_until_a_time() -> None:
     clock = Clock()

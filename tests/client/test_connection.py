@@ -14,8 +14,6 @@ from redbroker.errors import KafkaError
 from tests.support.servers import Server
 from tests.support.storages import on_masters
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.mark.parametrize("client", [Producer, Consumer, Admin])
 async def test_a_client_closes_only_its_own_connection(client: Any, valkey: Server) -> None:

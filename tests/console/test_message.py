@@ -12,8 +12,7 @@ async def fill(connection: Connection) -> None:
     """Offsets 0 to 3 deleted, 4 a message, 5 and 6 aborted, 7 a message, 8 open."""
     async with Admin(connection) as admin, Producer(connection) as producer:
         await admin.create_topic("orders", 1)
-        topic = connection.engine.topics.get("orders")
-        assert topic is not None
+        topic = connection.engine.topics.all()["orders"]
         for number in range(5):
             await producer.send("orders", b"<b>%d</b>" % number, key=b"k")
         await admin.trim({TopicPartition("orders", 0): 4})

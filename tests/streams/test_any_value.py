@@ -11,8 +11,6 @@ from redbroker import Context, KafkaError, RedBroker
 from redbroker.streams.any_value import ANY, decode_value, with_content_types
 from redbroker.streams.serdes import TEXT
 
-pytestmark = pytest.mark.anyio
-
 MARKED = [("content-type", b"text/plain")]
 TEXTS = [
     "",

@@ -18,8 +18,6 @@ from redbroker.streams.outputs import Outputs
 from redbroker.streams.stream import Stream
 from tests.support.streams import send_together
 
-pytestmark = pytest.mark.anyio
-
 SECOND = timedelta(seconds=1)
 
 

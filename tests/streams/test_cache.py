@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from redbroker import RedBroker
 from redbroker.streams.cache import CacheLimit
 from tests.support.streams import send_together
@@ -19,7 +17,6 @@ def test_the_limit_is_shared_by_all_stores() -> None:
     assert not limit.exceeded([dict(list(values.items())[:1_000])])
 
 
-@pytest.mark.anyio
 async def test_a_store_counts_rightly_with_a_small_cache() -> None:
     app = RedBroker(application_id="test", state_cache_bytes=0)
     app.topic("out", key=str, value=int, partitions=1)

@@ -16,8 +16,8 @@ from redbroker.streams.continuation import adopt
 from redbroker.streams.description import Application
 from tests.support.later_version import add_fields, lost_fields
 from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
+from tests.support.streams import until_settled
+from tests.support.waiting import until
 
 
 def first(app: RedBroker) -> None:
@@ -52,18 +52,11 @@ def topology(build: Callable[[RedBroker], None], storage: str | None = None) -> 
     return app
 
 
-async def settled(app: RedBroker) -> None:
-    assert app.streams is not None
-    async with asyncio.timeout(20):
-        while not await app.streams.is_settled():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-
-
 async def test_state_survives_compatible_changes_and_the_way_back(valkey: Server) -> None:
     for number, build in enumerate((first, with_more, first, with_more), 1):
         async with topology(build, valkey.url) as app:
             await app.send("orders", number, key="u1")
-            await settled(app)
+            await until_settled(app)
     [key] = [each for each in valkey.command("KEYS", "*:store:orders-by-user") if valkey.command("HLEN", each)]
     assert key.startswith(b"rb:{s:shop:orders:")
     assert valkey.command("HGET", key, "u1")[8:] == b"4"
@@ -86,7 +79,7 @@ async def test_old_and_new_processes_share_the_work(valkey: Server) -> None:
                 for _ in range(50):
                     await following.send("orders", 1, key=f"u{sent % 10}")
                     sent += 1
-                await settled(following)
+                await until_settled(following)
                 counts = {key: count async for key, count in following.query("orders-by-user").items()}
                 assert counts == {f"u{number}": sent // 10 for number in range(10)}
                 assert following.failure is None
@@ -129,11 +122,9 @@ def with_table(app: RedBroker) -> None:
 @pytest.mark.parametrize("build", [first, with_table])
 async def test_an_app_with_state_stops_if_its_topic_gets_partitions(valkey: Server, build: Any) -> None:
     async with topology(build, valkey.url) as app:
-        await settled(app)
+        await until_settled(app)
         await app.connection.engine.topics.grow("orders", 3)
-        async with asyncio.timeout(10):
-            while app.failure is None:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await until(lambda: app.failure is not None, 10)
     assert "had 2 partitions and now 3" in str(app.failure)
 
 

@@ -11,8 +11,6 @@ from redbroker.streams.flow import Flow
 from redbroker.streams.stream import Stream
 from tests.support.streams import send_together
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.mark.parametrize(
     ("make", "skipped"),

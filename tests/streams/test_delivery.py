@@ -9,13 +9,13 @@ import pytest
 
 from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.log.log import Read, ReadResult
 from redbroker.errors import KafkaError
 from redbroker.streams.delivery import Delivery, TopicMissing
 from redbroker.wire.records import Record, build_batch, iter_records
+from tests.support.engines import read_partition
+from tests.support.failures import configured
 from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
+from tests.support.signs import until_called
 
 PRODUCER = 1 << 62
 
@@ -49,10 +49,8 @@ async def delivered(engine: Engine, *outboxes: list[bytes]) -> None:
 
 
 async def numbers(engine: Engine) -> list[int]:
-    topic = engine.topics.get("out")
-    assert topic is not None
-    [result] = await engine.log.read([Read(topic, 0, 0, 1 << 20)], max_bytes=1 << 20)
-    assert isinstance(result, ReadResult)
+    topic = engine.topics.all()["out"]
+    result = await read_partition(engine, topic)
     return [int(record.value or b"") for stored in result.batches for record in iter_records(stored.batch)]
 
 
@@ -96,13 +94,10 @@ async def test_only_the_app_can_create_a_deleted_topic(engine: Engine) -> None:
 
 async def test_redis_is_full(engine: Engine, valkey: Server) -> None:
     delivery = Delivery(engine)
-    valkey.command("CONFIG", "SET", "maxmemory", "1mb")
-    try:
+    with configured(valkey, "maxmemory", "1mb"):
         delivery.send(entries((0, 4), (5, 6)))
-        await asyncio.sleep(0.3)
+        await until_called(engine.log, "append", 3)
         assert delivery.delivered == 0
-    finally:
-        valkey.command("CONFIG", "SET", "maxmemory", "0")
     async with asyncio.timeout(5):
         await delivery.finish()
     assert await numbers(engine) == list(range(7))
@@ -124,8 +119,7 @@ async def test_the_outbox_creates_topics_that_no_app_declares(engine: Engine) ->
     delivery = Delivery(engine)
     await delivery.begin([b"new 0 " + batch(0, 2)])
     await delivery.finish()
-    topic = engine.topics.get("new")
-    assert topic is not None
+    topic = engine.topics.all()["new"]
     [bounds] = await engine.log.bounds([(topic, 0)])
     assert not isinstance(bounds, KafkaError)
     assert bounds.log_end_offset == 3

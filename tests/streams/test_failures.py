@@ -17,8 +17,6 @@ from redbroker.wire.records import Record, build_batch
 from tests.support.streams import send_together
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 NOW_MS = 1_767_225_600_000
 HOUR_MS = 3_600_000
 SECOND = timedelta(seconds=1)
@@ -99,8 +97,7 @@ async def test_a_batch_that_cannot_be_decoded_is_one_failed_record() -> None:
 
 
 async def append(t: AppTest, batch: bytes) -> None:
-    topic = t.engine.topics.get("in")
-    assert topic is not None
+    topic = t.engine.topics.all()["in"]
     await t.engine.log.append([Append.of(topic, 0, batch)], acks=-1, timeout_ms=1000)
     await t.settle()
 

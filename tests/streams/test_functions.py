@@ -19,8 +19,6 @@ from redbroker.streams.serdes import JSON
 from redbroker.streams.stream import Stream
 from tests.support.streams import send_together
 
-pytestmark = pytest.mark.anyio
-
 SECOND = timedelta(seconds=1)
 
 

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from redbroker import Producer, RedBroker
 from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
+from tests.support.streams import until_settled
 
 COUNTRIES, ORDERS = 3_000, 30
 
@@ -36,7 +33,6 @@ async def test_the_first_record_finds_a_complete_table(valkey: Server) -> None:
                 t.send("orders", b'{"to": "%d"}' % (number * 100))
     app = shop(valkey.url)
     async with app, asyncio.timeout(20):
-        while app.streams is None or not await app.streams.is_settled():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+        await until_settled(app)
         found = {country: count async for country, count in app.query("orders-by-country").items()}
     assert found == {f"c{number * 100}": 1 for number in range(ORDERS)}

@@ -11,8 +11,6 @@ from redbroker.streams import history
 from redbroker.streams.history import History, Versions
 from redbroker.streams.store import Store
 
-pytestmark = pytest.mark.anyio
-
 
 def test_the_versions_of_a_row_are_stored_as_before() -> None:
     """Each has its time, whether the row exists then, its size and its value."""

@@ -10,8 +10,6 @@ from redbroker.errors import KafkaError
 from redbroker.wire.compression import CODECS
 from redbroker.wire.records import iter_records, read_header
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.mark.parametrize(("setting", "codec"), [("producer", "gzip"), ("zstd", "zstd"), ("uncompressed", "none")])
 async def test_the_topic_decides_about_compression(setting: str, codec: str) -> None:
@@ -21,8 +19,7 @@ async def test_the_topic_decides_about_compression(setting: str, codec: str) -> 
     async with app.test() as t:
         await t.send("in", value, key="k")
         engine = app.connection.engine
-        topic = engine.topics.get("out")
-        assert topic is not None
+        topic = engine.topics.all()["out"]
         [read] = await engine.log.read([Read(topic, 0, 0, 1 << 20)], max_bytes=1 << 20)
     assert not isinstance(read, KafkaError)
     [stored] = read.batches

@@ -12,8 +12,6 @@ from redbroker.streams.operators.process import KeyContext
 from redbroker.streams.stream import Stream
 from tests.support.streams import send_together
 
-pytestmark = pytest.mark.anyio
-
 KEYS = [f"k{number}" for number in range(10, 50)]
 
 

@@ -10,8 +10,6 @@ from redbroker import RedBroker
 from redbroker.streams import purge
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.anyio
-
 INTERNAL = "rb:{shop-repartition-1:0}:log"
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -14,8 +13,7 @@ from redbroker.streams.operators.process import KeyContext
 from redbroker.streams.windows import Windows
 from redbroker.wire.partitioner import partition_of
 from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
+from tests.support.streams import until_settled
 
 S = timedelta(seconds=1)
 
@@ -38,9 +36,7 @@ async def test_a_process_without_topology_reads_what_others_have_stored(valkey: 
         for number in range(50):
             await app.send("orders", {"cents": number}, key=f"u{number % 25}")
         await app.send("users", User("Ann"), key="u1")
-        async with asyncio.timeout(20):
-            while not await app.streams.is_settled():  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await until_settled(app)
         expected = {f"u{number}": 25 + 2 * number for number in range(25)}
         for each in (app, other):
             spend = each.query("spend")
@@ -118,9 +114,7 @@ async def test_the_results_of_closed_windows_are_read_by_another_process(valkey:
     async with app, other:
         for ms in (0, 1, 5000):
             await app.send("visits", 1, key="u1", timestamp_ms=ms)
-        async with asyncio.timeout(20):
-            while not await app.streams.is_settled():  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await until_settled(app)
         assert await closed.get(WindowedKey("u1", 0, 1000)) == 2
         assert [each async for each in closed.items()] == [(WindowedKey("u1", 0, 1000), 2)]
         with pytest.raises(TypeError, match="not str"):

@@ -5,11 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-import pytest
-
 from redbroker import RedBroker
-
-pytestmark = pytest.mark.anyio
 
 
 async def run(app: RedBroker, *records: tuple[str, Any], topic: str = "in", result: str = "out") -> list[Any]:

@@ -26,8 +26,6 @@ from tests.streams.kafka.differences import adjusted, is_compared
 from tests.streams.kafka.driver import Driver
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.anyio
-
 FILES = sorted(Path(__file__).with_name("kafka").glob("*.json"))
 SETTINGS = Settings()
 APP = RedBroker(application_id="app")

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Any
 
 import orjson
-import pytest
 
 from redbroker import RedBroker
 from redbroker.streams.operators.process import KeyContext
@@ -93,7 +92,6 @@ def test_nothing_is_due_before_a_record_that_an_earlier_version_has_left() -> No
     assert time.advance() == 50
 
 
-@pytest.mark.anyio
 async def test_a_task_that_is_behind_holds_the_time_back() -> None:
     """One partition is at 1000, the other is still working on a record of 50."""
     free = asyncio.Event()

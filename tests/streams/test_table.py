@@ -13,9 +13,7 @@ import pytest
 from redbroker import RedBroker
 from redbroker.streams.operators import foreign_key
 from tests.support.servers import Server
-from tests.support.streams import send_together
-
-pytestmark = pytest.mark.anyio
+from tests.support.streams import send_together, until_settled
 
 CUSTOMERS = [f"c{number}" for number in range(6)]
 
@@ -30,12 +28,6 @@ def shop(url: str) -> RedBroker:
     named.to("named")
     named.group_by(lambda row: row[1] and row[1]["city"]).count(store="cities").to("cities")
     return app
-
-
-async def settled(app: RedBroker) -> None:
-    async with asyncio.timeout(20):
-        while app.streams is None or not await app.streams.is_settled():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
 
 
 async def rows(app: RedBroker, store: str) -> dict[str, Any]:
@@ -63,7 +55,7 @@ async def test_rows_follow_their_references_after_restarts(valkey: Server, monke
                 table[key] = None if rng.random() < 0.15 else value
                 sends.append(app.send(topic, table[key], key=key))
             await asyncio.gather(*sends)
-            await settled(app)
+            await until_settled(app)
             expected = {key: [row, customers.get(row["by"])] for key, row in orders.items() if row is not None}
             assert await rows(app, "table-1") == expected
             cities = Counter(customer["city"] for _, customer in expected.values() if customer is not None)
@@ -76,9 +68,9 @@ async def test_a_crash_while_a_change_is_sent_repeats_nothing(valkey: Server, mo
     monkeypatch.setattr(foreign_key, "PAGE", 7)
     async with shop(valkey.url) as app:
         await app.send("customers", {"city": "Rome"}, key="c0")
-        await settled(app)
+        await until_settled(app)
         await asyncio.gather(*(app.send("orders", {"by": "c0"}, key=f"o{number}") for number in range(50)))
-        await settled(app)
+        await until_settled(app)
         assert await count(app, "named") == 50
     advance = foreign_key.Referenced.advance
 
@@ -92,9 +84,9 @@ async def test_a_crash_while_a_change_is_sent_repeats_nothing(valkey: Server, mo
         async with shop(valkey.url) as app:
             await app.send("customers", {"city": "Oslo"}, key="c0")
             with pytest.raises(RuntimeError, match="a crash"):
-                await settled(app)
+                await until_settled(app)
     async with shop(valkey.url) as app:
-        await settled(app)
+        await until_settled(app)
         assert await count(app, "named") == 100
         assert await rows(app, "cities") == {"Rome": 0, "Oslo": 50}
 
@@ -115,8 +107,7 @@ async def test_a_record_that_fails_does_not_hide_the_rest_of_a_change(monkeypatc
 
 async def count(app: RedBroker, topic: str) -> int:
     """How many records a topic has."""
-    found = app.connection.engine.topics.get(topic)
-    assert found is not None
+    found = app.connection.engine.topics.all()[topic]
     bounds = await app.connection.engine.log.bounds([(found, number) for number in range(found.partitions)])
     return sum(each.log_end_offset for each in bounds if not isinstance(each, Exception))
 

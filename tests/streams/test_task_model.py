@@ -17,8 +17,6 @@ from redbroker.streams.flow import Flow
 from redbroker.streams.operators.process import KeyContext
 from tests.streams.kafka.driver import Driver
 
-pytestmark = pytest.mark.anyio
-
 SETTINGS = Settings()
 RECORDS = 60
 GRACE = timedelta(milliseconds=300)

@@ -14,8 +14,6 @@ from redbroker.streams import timers as module
 from redbroker.streams.timers import Timers
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.mark.parametrize("seed", range(8))
 async def test_as_a_dictionary(valkey: Server, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:

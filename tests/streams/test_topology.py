@@ -10,8 +10,6 @@ import pytest
 from redbroker import KafkaError, RedBroker, tumbling
 from tests.support.streams import send_together
 
-pytestmark = pytest.mark.anyio
-
 
 async def test_a_batch_that_meets_itself_gives_the_results_of_single_records() -> None:
     app = RedBroker(application_id="test")

@@ -11,8 +11,6 @@ from redbroker.streams.task import Task
 from redbroker.streams.window_store import WindowStore
 from tests.streams.kafka.driver import Driver
 
-pytestmark = pytest.mark.anyio
-
 
 async def value_of(store: WindowStore, key: bytes) -> bytes | None:
     return (await store.load(1000, [key])).get(key)

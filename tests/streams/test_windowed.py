@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from datetime import timedelta
 from typing import Any
 
@@ -14,9 +13,7 @@ from redbroker.streams.operators import key_windows, time_windows
 from redbroker.streams.windows import Windows
 from tests.support.reading import reader, records
 from tests.support.servers import Server
-from tests.support.streams import send_together
-
-pytestmark = pytest.mark.anyio
+from tests.support.streams import send_together, until_settled
 
 TEN, FIVE = timedelta(milliseconds=10), timedelta(milliseconds=5)
 WINDOWS = tumbling(TEN, grace=FIVE)
@@ -75,9 +72,7 @@ async def process(app: RedBroker, records: list[tuple[str, int]]) -> None:
     async with app:
         for key, time_ms in records:
             await app.send_bytes("orders", b"1", key=key.encode(), timestamp_ms=time_ms)
-        async with asyncio.timeout(20):
-            while not await app.streams.is_settled():  # type: ignore[union-attr]  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await until_settled(app)
 
 
 @pytest.mark.parametrize(

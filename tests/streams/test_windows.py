@@ -12,8 +12,6 @@ import pytest
 from redbroker import KafkaError, RedBroker, WindowedKey, tumbling
 from tests.support.streams import send_together
 
-pytestmark = pytest.mark.anyio
-
 HOUR_MS = 3_600_000
 
 

@@ -1,4 +1,4 @@
-"""Opens an engine, on a server or in memory."""
+"""Opens an engine, on a server or in memory, and reads what it has stored."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ import pytest
 
 from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.engine.cluster.topic import Topic
+from redbroker.engine.log.log import Read, ReadResult
 
 
 def engine_on(server: Any, **settings: Any) -> AbstractAsyncContextManager[Engine]:
@@ -25,3 +27,10 @@ def either_engine(
     if request.param == "memory":
         return Engine.in_memory(Settings(**settings), now_ms)
     return engine_on(request.getfixturevalue("valkey"), **settings)
+
+
+async def read_partition(engine: Engine, topic: Topic, partition: int = 0, *, committed: bool = False) -> ReadResult:
+    """All batches from offset 0 on."""
+    [result] = await engine.log.read([Read(topic, partition, 0, 1 << 30, committed=committed)], max_bytes=1 << 30)
+    assert isinstance(result, ReadResult), result
+    return result

@@ -20,8 +20,7 @@ async def grow(worker: DirectWorker, *wanted: Any, version: int = 3, validate_on
 
 
 def partitions(worker: DirectWorker, name: str = "orders") -> int:
-    topic = worker.engine.topics.get(name)
-    assert topic is not None
+    topic = worker.engine.topics.all()[name]
     return topic.partitions
 
 
@@ -30,8 +29,7 @@ async def test_partitions_are_added(worker: DirectWorker, version: int) -> None:
     await worker.topic("orders", 2)
     assert await grow(worker, WANTED("orders", 5, None), version=version) == ["NONE"]
     assert partitions(worker) == 5
-    topic = worker.engine.topics.get("orders")
-    assert topic is not None
+    topic = worker.engine.topics.all()["orders"]
     (bounds,) = await worker.engine.log.bounds([(topic, 4)])
     assert bounds.high_watermark == 0  # type: ignore[union-attr]
 

@@ -50,8 +50,7 @@ async def test_several_groups_are_returned_in_order(worker: DirectWorker, versio
 
 async def test_v10_uses_topic_ids(worker: DirectWorker) -> None:
     await committed(worker)
-    topic = worker.engine.topics.get("orders")
-    assert topic is not None
+    topic = worker.engine.topics.all()["orders"]
     unknown = uuid.uuid4()
     wanted = [Topic(topic_id=topic.id, partition_indexes=[2]), Topic(topic_id=unknown, partition_indexes=[0])]
     [result] = (await worker.send(API, 10, groups=[Group("group", topics=wanted)])).groups

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
+
+from tests.support.programs import run_program
 
 PROGRAM = """
 from resource import RLIMIT_NOFILE, getrlimit, setrlimit
@@ -17,6 +16,4 @@ print(clients_possible(), getrlimit(RLIMIT_NOFILE)[0])
 
 @pytest.mark.parametrize(("soft", "hard", "clients"), [(100, 1_128, 1_000), (1_128, 1_128, 1_000), (50, 50, 25)])
 def test_a_worker_uses_the_whole_limit(soft: int, hard: int, clients: int) -> None:
-    program = PROGRAM.format(soft=soft, hard=hard)
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=30)
-    assert done.stdout.split() == [str(clients), str(hard)]
+    assert run_program(PROGRAM.format(soft=soft, hard=hard)).split() == [str(clients), str(hard)]

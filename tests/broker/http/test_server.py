@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
-import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -18,6 +16,7 @@ from redbroker.broker.server import Server
 from redbroker.config import SettingsError
 from tests.broker.http.calls import port_of, response_to
 from tests.support.certificates import Authority, Certificate
+from tests.support.programs import run_program
 from tests.support.raw import API_VERSIONS, ECHO_KEY, Stage, connected, request, serving_raw
 from tests.support.waiting import until
 
@@ -149,5 +148,4 @@ def test_a_worker_without_http_port_does_not_import_http() -> None:
         "import sys, redbroker.broker.server, redbroker.broker.api as a; a.load();"
         "print([m for m in ('uvicorn', 'starlette', 'prometheus_client') if m in sys.modules])"
     )
-    out = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert out.stdout.strip() == "[]"
+    assert run_program(code).strip() == "[]"

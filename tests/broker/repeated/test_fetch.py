@@ -80,9 +80,7 @@ class Consumer:
 
 
 def topic_of(engine: Engine) -> Topic:
-    topic = engine.topics.get("orders")
-    assert topic is not None
-    return topic
+    return engine.topics.all()["orders"]
 
 
 async def append(engine: Engine, partition: int = 0, value: bytes = b"v") -> None:

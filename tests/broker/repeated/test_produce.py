@@ -66,9 +66,7 @@ class Client:
 
     @property
     def topic(self) -> Topic:
-        topic = self.server.engine.topics.get(self.name)
-        assert topic is not None
-        return topic
+        return self.server.engine.topics.all()[self.name]
 
     def frame(self, number: int, batches: dict[int, bytes | None], version: int = 9, acks: int = -1) -> bytes:
         """Return a request with one batch for each of these partitions."""

@@ -20,6 +20,7 @@ from redbroker.client.app import app_loop
 from redbroker.client.app.app import RedBroker
 from redbroker.client.connection import Connection
 from redbroker.errors import KafkaError
+from tests.support.programs import run_program
 from tests.support.servers import Server, free_port
 
 ROOT = Path(__file__).parents[3]
@@ -32,16 +33,6 @@ def _close_apps() -> Iterator[None]:
         each.close()
 
 
-def run_program(source: str, *arguments: str) -> str:
-    """Run a program in a process of its own, and return what it prints."""
-    done = subprocess.run(
-        [sys.executable, "-c", source, *arguments], cwd=ROOT, timeout=60, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
-
-
-@pytest.mark.anyio
 async def test_any_event_loop_can_send(valkey: Server) -> None:
     app = RedBroker(valkey.url)
     orders, mails = app.topic("orders", value=str, partitions=1), app.queue("mails", value=str)
@@ -59,7 +50,6 @@ async def test_any_event_loop_can_send(valkey: Server) -> None:
         assert app.counts()[0]["orders"] == 3
 
 
-@pytest.mark.anyio
 async def test_any_event_loop_can_query() -> None:
     app = RedBroker(application_id="shop")
     app.table("prices", value=int, partitions=2)
@@ -178,7 +168,6 @@ def test_a_wait_for_a_result_continues_when_the_app_starts(valkey: Server) -> No
         assert asyncio.run(run()) == 2
 
 
-@pytest.mark.anyio
 async def test_calls_end_soon_if_the_app_stops_while_redis_hangs() -> None:
     with Server() as server:
         app = RedBroker(server.url)
@@ -252,7 +241,6 @@ def test_an_app_runs_in_a_thread(valkey: Server) -> None:
     assert not thread.is_alive()
 
 
-@pytest.mark.anyio
 async def test_run_says_what_to_do_in_an_event_loop() -> None:
     with pytest.raises(RuntimeError, match="as in Jupyter"):
         RedBroker().run()
@@ -408,7 +396,6 @@ os.waitpid(child, 0)
     assert printed == "20\n"
 
 
-@pytest.mark.anyio
 async def test_a_call_that_the_event_loop_waits_for_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     """As a test client without async does in an async test."""
     monkeypatch.setattr(app_loop, "BLOCKED_S", 0.2)
@@ -430,7 +417,6 @@ def test_an_app_whose_event_loop_is_paused_says_so(valkey: Server) -> None:
         fixture.run(app.__aexit__(None, None, None))
 
 
-@pytest.mark.anyio
 async def test_a_web_application_starts_within_a_test() -> None:
     from fastapi import FastAPI
     from httpx import ASGITransport, AsyncClient

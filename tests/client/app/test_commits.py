@@ -28,8 +28,6 @@ from redbroker.types import TopicPartition
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 ROOT = Path(__file__).parents[3]
 WORK = TopicPartition("work", 0)
 

@@ -11,8 +11,6 @@ from redbroker.client.app.context import Context
 from redbroker.client.app.retries import Retry, history_of
 from redbroker.client.types import ConsumerRecord, Sent
 
-pytestmark = pytest.mark.anyio
-
 
 async def test_a_context_has_attempt_origin_and_headers_and_sends() -> None:
     app, seen = RedBroker("redis://nowhere.invalid:1"), []

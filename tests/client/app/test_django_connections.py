@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+
+from tests.support.programs import run_program
 
 PROGRAM = """
 import asyncio, sys
@@ -47,10 +47,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("kind", ["plain", "async"])
 def test_handlers_continue_after_a_restart_of_the_database(tmp_path: Path, kind: str) -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, str(tmp_path / "db"), kind], check=True, timeout=60, stdout=subprocess.PIPE
-    )
-    assert done.stdout == b"[0, 1, 2, 3] True\n"
+    assert run_program(PROGRAM, str(tmp_path / "db"), kind) == "[0, 1, 2, 3] True\n"
 
 
 CHECKS = """
@@ -89,7 +86,4 @@ asyncio.run(main())
 
 
 def test_no_job_gets_a_connection_that_the_database_has_closed(tmp_path: Path) -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", CHECKS, str(tmp_path / "db")], check=True, timeout=60, stdout=subprocess.PIPE
-    )
-    assert done.stdout == b"[False, False, False] 0\n"
+    assert run_program(CHECKS, str(tmp_path / "db")) == "[False, False, False] 0\n"

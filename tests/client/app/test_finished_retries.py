@@ -11,15 +11,14 @@ from redbroker.client.app import finished_retries
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.errors import KafkaError
+from redbroker.types import TopicPartition
 from tests.support.servers import Server
+from tests.support.signs import until_called
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 
 async def waiting_in(engine: Engine, name: str) -> int:
-    topic = engine.topics.get(name)
-    assert topic is not None
+    topic = engine.topics.all()[name]
     [found] = await engine.log.bounds([(topic, 0)])
     assert not isinstance(found, KafkaError)
     return found.high_watermark - found.log_start_offset
@@ -51,7 +50,7 @@ async def test_retries_that_are_done_are_deleted_regularly(valkey: Server, monke
         await until(lambda: seen.count("slow") == 2)
         while await waiting_in(app.connection.engine, "orders.billing.retry-1") != 2:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
-        await asyncio.sleep(0.3)
+        await until_called(finished_retries, "delete_before", 3)
         assert await waiting_in(app.connection.engine, "orders.billing.retry-1") == 2
 
 
@@ -76,8 +75,11 @@ async def test_retries_of_another_group_in_the_same_topic_stay(valkey: Server, m
         await engine.offsets.commit("eu.billing", [Commit(orders.name, 0, 0)])
         await app.send("orders.eu", "tea")
         await until(lambda: len(seen) == 2)
-        await asyncio.sleep(0.6)
         shared = "orders.eu.billing.retry-1"
+        retry = TopicPartition(shared, 0)
+        while (await engine.offsets.fetch("billing", [retry]))[retry].offset != 1:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        await until_called(finished_retries, "delete_before", 3)
         assert await waiting_in(engine, shared) == 1
         await engine.offsets.commit("eu.billing", [Commit(shared, 0, 1)])
         while await waiting_in(engine, shared):  # noqa: ASYNC110

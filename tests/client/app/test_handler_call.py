@@ -21,8 +21,6 @@ from redbroker.client.types import Sent
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 APP = RedBroker()
 ORDERS = APP.topic("orders", key=str, value=str, partitions=1)
 INVOICES = APP.topic("invoices", key=str, value=str, partitions=1)
@@ -240,8 +238,7 @@ async def test_a_job_for_later_is_stored_once_if_the_commit_is_repeated(
         await asyncio.Future()
 
     async def waiting() -> int:
-        topic = app.engine.topics.get("mails")
-        assert topic is not None
+        topic = app.engine.topics.all()["mails"]
         return sum([await app.engine.delayed.count(topic, number) for number in range(20)])
 
     async with app:

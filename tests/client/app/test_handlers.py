@@ -21,7 +21,6 @@ from redbroker.client.clock import ManualClock
 if TYPE_CHECKING:
     from redbroker.client.types import Sent as OnlyForTypeCheckers
 
-pytestmark = pytest.mark.anyio
 
 CONTEXT = Context(mock.sentinel.record, History(0, 0, "t", 0, 0, 0), "g", mock.AsyncMock())
 

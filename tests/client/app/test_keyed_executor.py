@@ -14,8 +14,6 @@ from redbroker.client.app.keyed_executor import KeyedExecutor, OffsetTracker
 from redbroker.types import TopicPartition
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 P0, P1 = TopicPartition("orders", 0), TopicPartition("orders", 1)
 
 

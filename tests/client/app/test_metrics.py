@@ -16,8 +16,6 @@ from redbroker.client.errors import DeliveryError
 from redbroker.engine.log.log import Append
 from redbroker.errors import ErrorCode, KafkaError
 
-pytestmark = pytest.mark.anyio
-
 
 def service() -> tuple[RedBroker, CollectorRegistry]:
     app, registry = RedBroker("redis://nowhere.invalid:1"), CollectorRegistry()

@@ -13,8 +13,6 @@ from redbroker.client.connection import Connection
 from redbroker.engine.groups.offsets import Commit
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 async def test_a_renamed_group_warns_about_records_in_its_old_retry_topics(
     connection: Connection, caplog: pytest.LogCaptureFixture

@@ -22,8 +22,6 @@ from tests.support.reading import FIRST, append, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 async def test_only_the_results_of_successful_attempts_are_stored() -> None:
     app = RedBroker("redis://nowhere.invalid:1")

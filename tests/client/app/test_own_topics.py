@@ -15,8 +15,6 @@ from redbroker.errors import KafkaError
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 DAY_MS = 86_400_000
 FOR_OTHERS = {"log.retention.ms": "1", "log.retention.bytes": "1", "log.cleanup.policy": "compact,delete"}
 WORK = ["jobs", "jobs.high", "jobs.low", "orders.billing.retry-1", "shop-repartition-1"]
@@ -39,8 +37,7 @@ def service(url: str, **settings: Any) -> RedBroker:
 
 
 async def records_in(engine: Engine, name: str) -> int:
-    topic = engine.topics.get(name)
-    assert topic is not None
+    topic = engine.topics.all()[name]
     [found] = await engine.log.bounds([(topic, 0)])
     assert not isinstance(found, KafkaError)
     return found.high_watermark - found.log_start_offset
@@ -59,8 +56,7 @@ async def test_the_retention_for_others_deletes_no_work(valkey: Server) -> None:
         names = ("jobs", "orders.billing.retry-1", "orders")
         assert [await records_in(engine, name) for name in names] == [100, 1, 0]
         for name in (*WORK, *DEAD_LETTERS):
-            topic = engine.topics.get(name)
-            assert topic is not None
+            topic = engine.topics.all()[name]
             kept_ms = 30 * DAY_MS if name in DEAD_LETTERS else -1
             assert (topic.retention_ms, topic.retention_bytes, topic.compacted) == (kept_ms, -1, False), name
 

@@ -22,8 +22,6 @@ from tests.support.servers import Server
 from tests.support.transactions import begun
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 async def committed(url: str, group: str) -> dict[TopicPartition, int]:
     async with RedBroker(url) as other:
@@ -196,8 +194,7 @@ async def test_a_batch_that_cannot_be_decoded_becomes_one_dead_letter(valkey: Se
     work = app.topic("work", value=bytes, partitions=1)
     work.subscribe(group="g", dlq="dead", batch_bytes_max=10_000)(seen.append)
     async with app:
-        topic = app.connection.engine.topics.get("work")
-        assert topic is not None
+        topic = app.connection.engine.topics.all()["work"]
         await append(app.connection, topic, b"first")
         await append(app.connection, topic, bytes(50_000), b"2", codec="gzip")
         await append(app.connection, topic, b"last")
@@ -217,8 +214,7 @@ async def test_a_record_much_larger_than_its_compressed_batch_can_be_retried(val
         raise ValueError("always")
 
     async with app:
-        topic = app.connection.engine.topics.get("work")
-        assert topic is not None
+        topic = app.connection.engine.topics.all()["work"]
         await append(app.connection, topic, bytes(3_000_000), codec="gzip")
         await until(lambda: app.failure is not None or app.running[0].counts.dead == 1)
         assert app.failure is None

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-import pytest
 from prometheus_client import CollectorRegistry
 
 from redbroker import RedBroker, tumbling
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_streams_are_measured() -> None:

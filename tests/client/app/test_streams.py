@@ -16,8 +16,6 @@ from redbroker.streams.task import Task
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 async def test_is_settled_raises_the_cause_if_the_streams_stop_meanwhile(
     valkey: Server, monkeypatch: pytest.MonkeyPatch

@@ -11,8 +11,7 @@ import pytest
 
 from redbroker.client.app.threads import Threads
 from tests.support.servers import wait_until
-
-pytestmark = pytest.mark.anyio
+from tests.support.waiting import until
 
 NAME: contextvars.ContextVar[str] = contextvars.ContextVar("NAME")
 
@@ -77,7 +76,5 @@ async def test_a_cancelled_caller_stops_waiting_and_the_thread_is_used_again() -
         await asyncio.wait_for(waiting, 5)
     assert await asyncio.wait_for(threads.run(threading.active_count), 5)
     free.set()
-    async with asyncio.timeout(5):
-        while threads._idle < 2:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    await until(lambda: threads._idle >= 2, 5)
     threads.close()

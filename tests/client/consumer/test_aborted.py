@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
 
 import pytest
 
-from redbroker.client.app.testing import MemoryConnection
-from redbroker.client.clock import ManualClock
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.engine.groups.offsets import Commit
@@ -18,11 +15,9 @@ from redbroker.engine.log.reading import AbortedTransaction
 from redbroker.wire.markers import marker_batch
 from redbroker.wire.records import Record, build_batch, read_header
 from tests.support.reading import FIRST, append, orders, reader, values
-from tests.support.servers import Server
+from tests.support.signs import until_called
 from tests.support.transactions import begun
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 
 def visible(*batches: tuple[int, bytes], aborted: list[tuple[int, int]]) -> list[int]:
@@ -48,12 +43,9 @@ def test_an_aborted_transaction_ends_with_the_next_marker_of_its_producer() -> N
     assert visible(one, one, marker_of_one, one, marker_of_one, one, aborted=[(1, 0), (1, 3)]) == [5]
 
 
-@pytest.fixture(params=["valkey", "memory"])
-async def connection(request: pytest.FixtureRequest, valkey: Server) -> AsyncIterator[Connection]:
-    """A connection to a real server, and one to the engine in memory."""
-    opened = Connection(valkey.unix_url)
-    async with opened if request.param == "valkey" else MemoryConnection(ManualClock(), opened.settings) as connection:
-        yield connection
+@pytest.fixture
+def connection(either_connection: Connection) -> Connection:
+    return either_connection
 
 
 async def test_aborted_records_are_never_returned_and_open_ones_only_after_the_commit(connection: Connection) -> None:
@@ -125,7 +117,7 @@ async def test_a_new_member_waits_for_the_offsets_of_an_open_transaction(connect
     await writer.commit_offset("g", Commit("orders", 0, 2))
     async with reader(connection, "orders", group_id="g") as consumer:
         waiting = asyncio.create_task(values(consumer, 1))
-        await asyncio.sleep(0.3)
+        await until_called(connection.engine.offsets, "fetch")
         assert not waiting.done()
         await writer.end(commit=True)
         assert await waiting == [b"c"]

@@ -13,12 +13,12 @@ from redbroker.client.consumer.assignment import Assignment
 from redbroker.client.consumer.config import ConsumerConfig, RebalanceListener
 from redbroker.client.consumer.fetch_buffer import FetchBuffer
 from redbroker.client.consumer.partition_state import PartitionState
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode
 from redbroker.types import TopicPartition
+from tests.support.errors import raises_code
 from tests.support.reading import FIRST, orders, reader, values
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
 SECOND = TopicPartition("orders", 1)
 
 
@@ -125,9 +125,8 @@ def test_replace_keeps_the_position_of_assigned_partitions() -> None:
     assert scene.partitions[FIRST].position == 7
     scene.assignment.replace({SECOND})
     assert list(scene.partitions) == [SECOND]
-    with pytest.raises(KafkaError, match="orders:0 is not assigned to this consumer") as raised:
+    with raises_code(ErrorCode.STALE_MEMBER_EPOCH, match="orders:0 is not assigned to this consumer"):
         scene.assignment.get([FIRST])
-    assert raised.value.code is ErrorCode.STALE_MEMBER_EPOCH
 
 
 async def test_a_listener_can_seek_before_records_are_read(connection: Connection) -> None:

@@ -18,10 +18,10 @@ from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.reconciliation import LEAVE
 from redbroker.types import TopicPartition
+from tests.support.errors import raises_code
 from tests.support.reading import FIRST, orders, reader, values
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
 MANUAL = {"group_id": "billing", "enable_auto_commit": False}
 
 
@@ -47,12 +47,11 @@ async def test_a_commit_needs_a_group_and_assigned_partitions(connection: Connec
     async with reader(connection) as consumer:
         consumer.assign([FIRST])
         for call in (consumer.commit({FIRST: 1}), consumer.committed(FIRST)):
-            with pytest.raises(KafkaError, match="has no group") as raised:
+            with raises_code(ErrorCode.INVALID_GROUP_ID, match="has no group"):
                 await call
-            assert raised.value.code is ErrorCode.INVALID_GROUP_ID
     async with reader(connection, "orders", **MANUAL) as member:
         await until(lambda: len(member.assignment()) == 2)
-        with pytest.raises(KafkaError, match="orders:7 is not assigned") as raised:
+        with pytest.raises(KafkaError, match="orders:7 is not assigned"):
             await member.commit({FIRST: 1, TopicPartition("orders", 7): 1})
         assert await member.committed(FIRST) == {FIRST: None}
 
@@ -86,9 +85,8 @@ async def test_closing_waits_for_background_commits_and_failures_are_logged(
     async with reader(connection, **MANUAL) as consumer:
         assert await consumer.committed(FIRST) == {FIRST: OffsetAndMetadata(1, "", 1)}
         task = consumer.commit_nowait({FIRST: OffsetAndMetadata(1, "x" * 100_000)})
-        with pytest.raises(KafkaError) as raised:
+        with raises_code(ErrorCode.OFFSET_METADATA_TOO_LARGE):
             await task
-        assert raised.value.code is ErrorCode.OFFSET_METADATA_TOO_LARGE
     assert "a background commit failed" in caplog.text
 
 

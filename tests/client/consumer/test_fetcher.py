@@ -26,8 +26,6 @@ from tests.support.transactions import TransactionalProducer
 from tests.support.truncation import save_log, start_epoch, truncate_log
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 def test_a_buffer_is_filled_again_when_it_is_half_empty() -> None:
     partitions = [TopicPartition("orders", number) for number in range(4)]

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import platform
-import subprocess
-import sys
 
 import pytest
+
+from tests.support.programs import run_program
 
 pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc returns freed memory so early")
 
@@ -29,8 +29,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 
 
 def faults(nbytes: int) -> int:
-    program = [sys.executable, "-c", PROGRAM, str(nbytes)]
-    return int(subprocess.run(program, capture_output=True, text=True, check=True, timeout=60).stdout)
+    return int(run_program(PROGRAM, str(nbytes)))
 
 
 def test_freed_memory_is_used_again() -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from redbroker.client.connection import Connection
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode
 from redbroker.types import TopicPartition
+from tests.support.errors import raises_code
 from tests.support.reading import FIRST, append, orders, reader
 
-pytestmark = pytest.mark.anyio
 SECOND = TopicPartition("orders", 1)
 
 
@@ -32,6 +32,5 @@ async def test_a_missing_partition_raises(connection: Connection, partition: Top
     await orders(connection, partitions=2)
     async with reader(connection) as consumer:
         for call in (consumer.end_offsets(FIRST, partition), consumer.offsets_for_times({partition: 0})):
-            with pytest.raises(KafkaError, match=f"{partition} does not exist") as raised:
+            with raises_code(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, match=f"{partition} does not exist"):
                 await call
-            assert raised.value.code is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION

@@ -17,16 +17,15 @@ import pytest
 from redbroker.client.connection import Connection
 from redbroker.client.consumer import membership
 from redbroker.client.consumer.consumer import Consumer, RebalanceListener
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode
 from redbroker.machines.assignors import NONE
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.reconciliation import LEAVE_STATIC
 from redbroker.types import TopicPartition
+from tests.support.errors import raises_code
 from tests.support.reading import FIRST, append, orders, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_a_rebalance_takes_no_heartbeat_interval_and_calls_listeners(connection: Connection) -> None:
@@ -303,9 +302,8 @@ async def test_a_second_member_with_the_same_instance_id_is_rejected(connection:
         before = await epoch(connection)
         short_session = {"group_consumer_session_timeout_ms": 500, "group_consumer_heartbeat_interval_ms": 100}
         async with Connection(valkey.unix_url, **short_session) as other, static(other, "pod-0", "orders") as second:
-            with pytest.raises(KafkaError, match="'pod-0' is still used by member") as raised:
+            with raises_code(ErrorCode.UNRELEASED_INSTANCE_ID, match="'pod-0' is still used by member") as raised:
                 await second.getmany(timeout_ms=20_000)
-            assert raised.value.code is ErrorCode.UNRELEASED_INSTANCE_ID
             assert second.health().last_error is raised.value
             assert not second.assignment()
         await append(connection, topic, b"a")
@@ -348,8 +346,7 @@ async def test_a_static_member_is_fenced_if_another_one_takes_its_instance_id(va
                     "another", 0, "pod-0", rebalance_timeout_ms=1_000, topics=("orders",), owned=NONE,
                 ),
             )  # fmt: skip
-            with pytest.raises(KafkaError, match="another") as raised:
+            with raises_code(ErrorCode.FENCED_INSTANCE_ID, match="another"):
                 await fenced.getmany(timeout_ms=20_000)
-            assert raised.value.code is ErrorCode.FENCED_INSTANCE_ID
             assert not fenced.assignment()
             assert listener.calls == [("assigned", {FIRST}), ("lost", {FIRST})]

@@ -8,8 +8,6 @@ import pytest
 
 from redbroker.client.consumer.wakeup import Wakeup
 
-pytestmark = pytest.mark.anyio
-
 
 async def test_a_wait_ends_with_its_coroutine_or_with_a_wake() -> None:
     wakeup, event = Wakeup(), asyncio.Event()

@@ -6,13 +6,10 @@ import asyncio
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
-from redbroker.client.app.testing import MemoryConnection
-from redbroker.client.clock import ManualClock
 from redbroker.client.connection import Connection
 from redbroker.client.errors import DeliveryError, Fenced, SerializationError
 from redbroker.client.producer.producer import Producer
@@ -20,15 +17,10 @@ from redbroker.errors import KafkaError
 from tests.support.reading import FIRST, append, orders, reader, values
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.anyio
 
-
-@pytest.fixture(params=["valkey", "memory"])
-async def connection(request: pytest.FixtureRequest, valkey: Server) -> AsyncIterator[Connection]:
-    """A connection to a real server, and one to the engine in memory."""
-    opened = Connection(valkey.unix_url)
-    async with opened if request.param == "valkey" else MemoryConnection(ManualClock(), opened.settings) as connection:
-        yield connection
+@pytest.fixture
+def connection(either_connection: Connection) -> Connection:
+    return either_connection
 
 
 async def results(connection: Connection, count: int) -> list[bytes]:

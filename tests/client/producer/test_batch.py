@@ -9,13 +9,10 @@ from typing import Any
 import pytest
 
 from redbroker.client.producer.producer import Producer
-from redbroker.engine.log.log import Read
-from redbroker.errors import KafkaError
 from redbroker.wire.compression import GZIP, NONE
 from redbroker.wire.records import iter_records, read_header
+from tests.support.engines import read_partition
 from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
 
 
 @pytest.mark.parametrize("kind", ["json", "random", "small"])
@@ -26,10 +23,8 @@ async def test_a_producer_compresses_batches_that_shrink(valkey: Server, kind: s
         for value in values:
             producer.send_nowait("t", value)
         await producer.flush()
-        topic = producer._engine.topics.get("t")
-        assert topic is not None
-        [read] = await producer._engine.log.read([Read(topic, 0, 0, 1 << 20)], max_bytes=1 << 20)
-        assert not isinstance(read, KafkaError)
+        topic = producer._engine.topics.all()["t"]
+        read = await read_partition(producer._engine, topic)
     assert [record.value for each in read.batches for record in iter_records(each.batch)] == values
     assert {read_header(each.batch).codec for each in read.batches} == {GZIP if kind == "json" else NONE}
     if kind == "json":

@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from redbroker.client.producer.batch import Batch
 from redbroker.client.producer.buffer_pool import BufferPool
 from redbroker.client.producer.delivery import BatchResult
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_waiters_are_served_in_order_even_if_a_later_record_would_fit() -> None:

@@ -15,8 +15,6 @@ from redbroker.client.errors import DeliveryError
 from redbroker.client.producer.delivery import BatchResult, Delivery
 from redbroker.errors import ErrorCode, KafkaError
 
-pytestmark = pytest.mark.anyio
-
 TIMED_OUT = KafkaError(ErrorCode.REQUEST_TIMED_OUT, "no reply")
 
 

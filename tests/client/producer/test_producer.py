@@ -19,25 +19,22 @@ from redbroker.client.producer.delivery import Delivery
 from redbroker.client.producer.partitioning import STICK_BYTES
 from redbroker.client.producer.producer import Producer
 from redbroker.config import SettingsError
-from redbroker.engine.log.log import Read
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import TopicPartition
 from redbroker.wire.compression import CODECS
 from redbroker.wire.partitioner import partition_of
 from redbroker.wire.records import Record, iter_records, read_header
+from tests.support.engines import read_partition
+from tests.support.failures import paused
 from tests.support.servers import Server, wait_until
-
-pytestmark = pytest.mark.anyio
 
 SMALL_BYTES = 12_000_000
 
 
 async def stored(producer: Producer, topic: str, partition: int = 0) -> list[Record]:
     """Every record of a partition, as the log stores it."""
-    found = producer._engine.topics.get(topic)
-    assert found is not None
-    [read] = await producer._engine.log.read([Read(found, partition, 0, 1 << 30)], max_bytes=1 << 30)
-    assert not isinstance(read, KafkaError), read
+    found = producer._engine.topics.all()[topic]
+    read = await read_partition(producer._engine, found, partition)
     return [
         record._replace(offset=record.offset + batch.base_offset)
         for batch in read.batches
@@ -78,8 +75,7 @@ async def test_the_codec_of_a_topic_overrides_the_producers(valkey: Server) -> N
         for wanted, codec in (("producer", "zstd"), ("uncompressed", "none"), ("gzip", "gzip")):
             topic = await producer._engine.topics.create(wanted, 1, {"compression.type": wanted})
             await producer.send(wanted, b"v" * 500)
-            [read] = await producer._engine.log.read([Read(topic, 0, 0, 1 << 20)], max_bytes=1 << 20)
-            assert not isinstance(read, KafkaError)
+            read = await read_partition(producer._engine, topic)
             assert [read_header(each.batch).codec for each in read.batches] == [CODECS[codec]]
 
 
@@ -267,13 +263,10 @@ async def test_close_does_not_hang_while_redis_hangs() -> None:
         producer = Producer(server.unix_url, storage_timeout_ms=300)
         async with producer:
             await producer.send("t", b"v", partition=0)
-            server.stop()
-            try:
+            with paused(server):
                 future = producer.send_nowait("t", b"w", partition=0)
                 async with asyncio.timeout(30):
                     await producer.close(0.1)
-            finally:
-                server.cont()
             with pytest.raises(DeliveryError, match="closed before") as lost:
                 future.result()
             assert lost.value.record.value == b"w"
@@ -347,8 +340,7 @@ async def test_after_a_failover_each_record_is_stored_once(cluster: Any) -> None
 
     async with Producer(cluster.url, batch_bytes=2_000, num_partitions=3, storage_timeout_ms=1_000) as producer:
         await producer.partitions_for("t")
-        found = producer._engine.topics.get("t")
-        assert found is not None
+        found = producer._engine.topics.all()["t"]
         log_key = producer._engine.log.partitions.get(found, 0).keys.log
         futures = []
         for n in range(3_000):

@@ -3,29 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
-from redbroker.client.app.testing import MemoryConnection
-from redbroker.client.clock import ManualClock
 from redbroker.client.connection import Connection
 from redbroker.client.errors import Aborted, DeliveryError, Fenced
 from redbroker.client.producer.producer import Producer
 from redbroker.errors import ErrorCode, KafkaError
+from tests.support.errors import raises_code
 from tests.support.reading import reader
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.anyio
 
-
-@pytest.fixture(params=["valkey", "memory"])
-async def connection(request: pytest.FixtureRequest, valkey: Server) -> AsyncIterator[Connection]:
-    """A connection to a real server, and one to the engine in memory."""
-    opened = Connection(valkey.unix_url)
-    async with opened if request.param == "valkey" else MemoryConnection(ManualClock(), opened.settings) as connection:
-        yield connection
+@pytest.fixture
+def connection(either_connection: Connection) -> Connection:
+    return either_connection
 
 
 async def committed(connection: Connection, *topics: str) -> list[Any]:
@@ -153,11 +146,10 @@ async def test_a_record_that_cannot_be_stored_aborts_the_transaction(connection:
             async with producer.transaction() as t:
                 t.send("small", b"a")
                 t.send("small", bytes(2_000))
-        with pytest.raises(KafkaError) as caught:
+        with raises_code(ErrorCode.INVALID_TOPIC_EXCEPTION):
             async with producer.transaction() as t:
                 t.send("small", b"b")
                 t.send("no topic!", b"c")
-        assert caught.value.code is ErrorCode.INVALID_TOPIC_EXCEPTION
         assert await committed(connection, "small") == []
 
 

@@ -104,16 +104,14 @@ async def test_a_topic_has_its_configs_then_broker_configs_then_settings(storage
     assert (plain.partitions, plain.max_message_bytes, plain.log_append_time) == (4, 2_000, False)
     assert (plain.compacted, plain.deleting, plain.min_insync_replicas) == (False, True, None)
     await topics.configs.change_broker({"message.max.bytes": "3000", "min.insync.replicas": "1"})
-    plain = topics.get("plain")
-    assert plain is not None
+    plain = topics.all()["plain"]
     assert (plain.max_message_bytes, plain.min_insync_replicas) == (3_000, 1)
     own = {"max.message.bytes": "4000", "message.timestamp.type": "LogAppendTime", "cleanup.policy": "compact"}
     created = await topics.create("own", configs=own)
     assert (created.max_message_bytes, created.log_append_time) == (4_000, True)
     assert (created.compacted, created.deleting) == (True, False)
     await topics.configs.change_broker({}, ["message.max.bytes", "min.insync.replicas"])
-    plain = topics.get("plain")
-    assert plain is not None
+    plain = topics.all()["plain"]
     assert (plain.max_message_bytes, plain.min_insync_replicas) == (2_000, None)
     assert topics.configs.broker == {}
 
@@ -411,8 +409,7 @@ async def test_simultaneous_changes_are_all_stored(storage, topics, log):
             group.start_soon(worker(storage, log).configure, "orders", {name: "77"})
         group.start_soon(worker(storage, log).grow, "orders", 8)
     await topics.reload()
-    topic = topics.get("orders")
-    assert topic is not None
+    topic = topics.all()["orders"]
     assert (dict(topic.configs), topic.partitions) == (dict.fromkeys(names, "77"), 8)
 
 

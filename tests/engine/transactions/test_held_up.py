@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import orjson
@@ -12,16 +13,17 @@ from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.offsets import UNSTABLE, Commit
-from redbroker.engine.log.reading import Read
 from redbroker.engine.transactions import held_up, maintenance
 from redbroker.errors import KafkaError
 from redbroker.machines.transaction import ONGOING
 from redbroker.types import TopicPartition
+from tests.support.engines import read_partition
 from tests.support.servers import Server
 from tests.support.transactions import Snapshot, TransactionalProducer
 from tests.support.waiting import until
 
 ORDERS = TopicPartition("orders", 0)
+committed = partial(read_partition, committed=True)
 
 
 @pytest.fixture
@@ -31,11 +33,6 @@ async def engine(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     monkeypatch.setattr(maintenance, "IDLE_S", 0.1)
     async with Engine.open(Settings(storage_url=valkey.url)) as engine:
         yield engine
-
-
-async def committed(engine: Engine, topic: Any) -> Any:
-    [result] = await engine.log.read([Read(topic, 0, 0, 1 << 20, committed=True)], max_bytes=1 << 20)
-    return result
 
 
 @pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])

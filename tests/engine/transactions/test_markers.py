@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import orjson
@@ -12,13 +13,13 @@ from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.offsets import Commit
-from redbroker.engine.log.log import Append, Read
+from redbroker.engine.log.log import Append
 from redbroker.engine.transactions import markers
 from redbroker.engine.transactions.writes import words
 from redbroker.errors import ErrorCode
 from redbroker.machines.transaction import COMPLETE_COMMIT
 from redbroker.types import TopicPartition
-from tests.support.engines import either_engine
+from tests.support.engines import either_engine, read_partition
 from tests.support.errors import code_of, raises_code
 from tests.support.failures import configured
 from tests.support.servers import Server
@@ -26,6 +27,7 @@ from tests.support.transactions import Snapshot, TransactionalProducer
 from tests.support.worker import a_batch
 
 ORDERS = TopicPartition("orders", 0)
+committed = partial(read_partition, committed=True)
 needs_server = pytest.mark.parametrize("engine", ["valkey"], indirect=True)
 
 
@@ -33,11 +35,6 @@ needs_server = pytest.mark.parametrize("engine", ["valkey"], indirect=True)
 async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
     async with either_engine(request, lambda: 1_800_000_000_000) as engine:
         yield engine
-
-
-async def committed(engine: Engine, topic: Any) -> Any:
-    [result] = await engine.log.read([Read(topic, 0, 0, 1 << 20, committed=True)], max_bytes=1 << 20)
-    return result
 
 
 async def test_late_markers_do_not_end_a_later_transaction(

@@ -15,7 +15,7 @@ from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.offsets import UNSTABLE, Commit
 from redbroker.engine.keys import GroupKeys, TransactionKeys
-from redbroker.engine.log.log import Append, Appended, Read
+from redbroker.engine.log.log import Append, Appended
 from redbroker.engine.scripts import script
 from redbroker.engine.transactions import transactions
 from redbroker.errors import ErrorCode, KafkaError
@@ -23,7 +23,7 @@ from redbroker.machines.transaction import PREPARE_COMMIT, ProducerEpoch
 from redbroker.types import TopicPartition
 from redbroker.wire.records import iter_records, read_header
 from tests.support.clusters import a_master
-from tests.support.engines import engine_on
+from tests.support.engines import engine_on, read_partition
 from tests.support.errors import error_of
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
@@ -42,8 +42,7 @@ ORDERS = TopicPartition("orders", 0)
 
 async def visible(engine: Engine, topic: Topic, partition: int = 0) -> list[bytes]:
     """The records that a consumer with read_committed returns. Fails if it skips a marker, or reads one in vain."""
-    [result] = await engine.log.read([Read(topic, partition, 0, 1 << 24, committed=True)], max_bytes=1 << 24)
-    assert not isinstance(result, KafkaError), result
+    result = await read_partition(engine, topic, partition, committed=True)
     assert not result.more
     found, aborted, skipped = [], sorted(result.aborted, key=lambda each: each.first_offset), set[int]()
     for each in result.batches:
@@ -183,8 +182,7 @@ async def check(engine: Engine, topic: Topic, outcomes: list[bool | None]) -> No
     written: dict[int, set[int]] = {}
     seen: dict[int, set[int]] = {}
     for partition in range(PARTITIONS):
-        [everything] = await engine.log.read([Read(topic, partition, 0, 1 << 24)], max_bytes=1 << 24)
-        assert not isinstance(everything, KafkaError)
+        everything = await read_partition(engine, topic, partition)
         assert everything.last_stable_offset == everything.high_watermark
         for each in everything.batches:
             for record in () if read_header(each.batch).control else iter_records(each.batch):

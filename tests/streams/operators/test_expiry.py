@@ -13,8 +13,6 @@ from redbroker.streams.stream import Stream
 from redbroker.streams.table import Table
 from tests.support.streams import send_together
 
-pytestmark = pytest.mark.anyio
-
 TEN = timedelta(milliseconds=10)
 RECORDS = [
     ("a", 1, 0), ("b", 2, 5), ("a", 3, 8), ("b", 4, 9), ("c", 5, 17),  # all were updated in time

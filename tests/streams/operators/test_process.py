@@ -15,8 +15,6 @@ from tests.support.servers import Server
 from tests.support.streams import send_together, values
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 def count(value: int, ctx: KeyContext) -> None:
     """Count up to a timer, which the first record sets. 0 cancels it."""

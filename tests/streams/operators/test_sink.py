@@ -13,8 +13,6 @@ from tests.support.servers import Server
 from tests.support.streams import send_together, values
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 @dataclass
 class Number:

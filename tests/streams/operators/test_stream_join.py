@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from datetime import timedelta
 from typing import Any
 
@@ -12,9 +11,7 @@ from redbroker import RedBroker
 from redbroker.errors import KafkaError
 from redbroker.streams.operators.stream_join import KeyRecords
 from tests.support.servers import Server
-from tests.support.streams import values
-
-pytestmark = pytest.mark.anyio
+from tests.support.streams import until_settled, values
 
 SECOND = timedelta(seconds=1)
 
@@ -37,9 +34,7 @@ def an_app(storage: str | None = None, *, group: bool = False, partitions: int =
 
 async def settled(app: RedBroker) -> list[Any]:
     """Wait for the streams, and return all results."""
-    async with asyncio.timeout(20):
-        while app.streams is None or not await app.streams.is_settled():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    await until_settled(app)
     return await values(app, "out")
 
 

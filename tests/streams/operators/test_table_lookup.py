@@ -15,8 +15,6 @@ from redbroker.errors import KafkaError
 from redbroker.streams.stream import Stream
 from tests.streams.kafka.driver import Driver
 
-pytestmark = pytest.mark.anyio
-
 HOUR = timedelta(hours=1)
 
 

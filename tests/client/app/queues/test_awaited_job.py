@@ -18,8 +18,6 @@ from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.operations.queues import cancel_job
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.anyio
-
 SOON_S = 8.0
 
 

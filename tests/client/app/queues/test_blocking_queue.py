@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 
 from redbroker.client.app.app import RedBroker
+from tests.support.command import command
+from tests.support.programs import run_program
 from tests.support.servers import Server
 
-ROOT = Path(__file__).parents[4]
 
-
-@pytest.mark.anyio
 async def test_a_worker_without_async_sends_other_jobs() -> None:
     app, seen = RedBroker(), list[str]()
     emails, sums = app.queue("emails", value=str), app.queue("sums", value=int)
@@ -63,9 +58,5 @@ numbers.blocking.send(11)
 
 
 def test_a_program_sends_jobs_also_after_a_fork(valkey: Server) -> None:
-    subprocess.run([sys.executable, "-c", PROGRAM, valkey.url], cwd=ROOT, check=True, timeout=30)
-    found = subprocess.run(
-        [sys.executable, "-m", "redbroker", "consume", "numbers", "--storage", valkey.url],
-        cwd=ROOT, check=True, timeout=30, capture_output=True, text=True,
-    )  # fmt: skip
-    assert sorted(map(int, found.stdout.split())) == [*range(12)], found
+    run_program(PROGRAM, valkey.url)
+    assert sorted(map(int, command("consume", "numbers", "--storage", valkey.url).lines)) == [*range(12)]

@@ -16,8 +16,6 @@ from redbroker.engine.shares.shares import ShareLimits, SharePartition
 from redbroker.errors import ErrorCode, KafkaError
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 LIMITS = ShareLimits(dead_letters=True)
 
 
@@ -63,8 +61,7 @@ async def a_place() -> AsyncIterator[tuple[AppTest, Place]]:
     async with app.test() as t:
         for value in (b"a", b"b"):
             await app.send_bytes("jobs", value, partition=0)
-        topic = t.engine.topics.get("jobs")
-        assert topic is not None
+        topic = t.engine.topics.all()["jobs"]
         yield t, Place(app, t.engine.shares.of(topic, 0, "jobs"))
 
 

@@ -22,8 +22,6 @@ from redbroker.client.app.retries import Retry
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 @dataclass
 class Email:

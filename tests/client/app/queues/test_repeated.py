@@ -9,8 +9,6 @@ import pytest
 from redbroker.client.app.queues.repeated import repeated
 from redbroker.errors import ErrorCode, KafkaError
 
-pytestmark = pytest.mark.anyio
-
 
 async def test_a_call_without_a_reply_ends_at_the_timeout() -> None:
     calls = list[int]()

@@ -24,14 +24,11 @@ from redbroker.client.app.queues import runner
 from redbroker.client.app.queues.job import Job
 from redbroker.client.app.queues.queue import Queue
 from redbroker.client.errors import DeliveryError
-from redbroker.engine.log.log import Read
-from redbroker.errors import KafkaError
 from redbroker.wire.records import iter_records
+from tests.support.engines import read_partition
 from tests.support.moving_address import MovingAddress
 from tests.support.servers import Server
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 ROOT = Path(__file__).parents[4]
 
@@ -74,9 +71,11 @@ async def test_processes_share_a_partition_and_each_job_runs_once(valkey: Server
         assert second.ended
         await until(lambda: first.health["waiting"] == second.health["waiting"] == 0)
     assert sorted(first.ended + second.ended) == [*range(500)]
-    async with Service(valkey.url).app as third:
-        await asyncio.sleep(0.2)
-        assert third.health()["queues"][0]["handled"] == 0, "all jobs were acknowledged"
+    third = Service(valkey.url)
+    async with third.app:
+        await third.queue.send(500)
+        await until(lambda: 500 in third.ended)
+        assert third.began == [(500, 1)], "all other jobs were acknowledged"
 
 
 async def test_all_processes_run_the_jobs_of_one_partition_of_several(valkey: Server) -> None:
@@ -487,8 +486,7 @@ async def test_only_the_job_that_kills_its_process_becomes_a_dead_letter(valkey:
             await sender.send("numbers", number)
 
         async def dead() -> list[Any]:
-            [found] = await engine.log.read([Read(letters, 0, 0, 1 << 20)], max_bytes=1 << 20)
-            assert not isinstance(found, KafkaError)
+            found = await read_partition(engine, letters)
             return [record.value for stored in found.batches for record in iter_records(stored.batch)]
 
         async def all_done(worker: WorkerProcess) -> bool:

@@ -15,8 +15,6 @@ from redbroker.engine.shares.delayed import Schedule
 from redbroker.wire.records import Record, build_batch
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 async def test_there_is_a_pause_if_the_next_time_has_passed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scheduler, "next_ms", lambda every, tz, after_ms: after_ms - 1)
