@@ -51,6 +51,7 @@ from redbroker.security.acls import AclBinding, PatternType, Permission
 from tests.support.memberships import Membership, joined
 from tests.support.raw import RawEngine
 from tests.support.requests import TOPIC_FIELDS, VALUES, error_codes, filled
+from tests.support.signs import still_waits
 from tests.support.worker import DirectWorker, a_batch, only, request_frame
 
 load()
@@ -284,7 +285,7 @@ async def test_a_fetch_that_waits_loses_its_right(secured: DirectWorker) -> None
     wanted = Topic(topic="orders", partitions=[Partition(partition=0, partition_max_bytes=1_000)])
     secured.session = Session("127.0.0.1", "User:alice")
     waiting = asyncio.create_task(secured.send(fetch.API, 4, max_wait_ms=10_000, min_bytes=1, topics=[wanted]))
-    await asyncio.sleep(0.1)
+    assert await still_waits(waiting, secured.engine.announcements)
     await secured.engine.security.change(acls={right: None})
     assert not waiting.done()
     await secured.engine.log.append([Append.of(topic, 0, memoryview(a_batch()))], acks=1, timeout_ms=5_000)
@@ -342,7 +343,7 @@ async def test_a_member_of_a_share_group_loses_its_right_and_its_records(
     await put()
     assert len(only(await fetched("alice", 0, 10_000), "responses", "partitions").acquired_records) == 1
     waiting = asyncio.create_task(fetched("alice", 1, 10_000)) if waits else None
-    await asyncio.sleep(0.1)
+    assert waiting is None or await still_waits(waiting, secured.engine.announcements)
     await secured.engine.security.change(acls={reads[kind is ResourceType.GROUP]: None})
     assert waiting is None or not waiting.done()
     await put()
@@ -374,7 +375,7 @@ async def test_a_member_that_waits_loses_its_right_and_leaves_the_group(
         await asyncio.gather(other.join(), waiting)
         assert other.join_response.leader == other.id
         waiting = asyncio.create_task(alice.sync())
-        await asyncio.sleep(0.1)
+        assert await still_waits(waiting, secured.engine.announcements)
     await secured.engine.security.change(acls={right: None})
     assert not waiting.done()
     await asyncio.wait_for(other.settle(), 5)

@@ -259,7 +259,8 @@ async def test_requests_that_wait_end_with_their_user(valkey: Any) -> None:
             )  # fmt: skip
             data = Data(name="orders", partition_data=[Part(index=0, records=a_batch())])
             client.send(produce.API, 12, acks=1, timeout_ms=1_000, topic_data=[data])
-            await asyncio.sleep(0.1)
+            tail = server.engine.log.partitions.get(topic, 0).keys.tail
+            await until(lambda: server.engine.announcements.awaited(tail))
             await set_password(server.engine, "alice", None)
             assert await client.client.closed(1)
         await until(lambda: not server.budget.held_bytes)

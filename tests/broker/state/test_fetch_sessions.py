@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -79,8 +80,12 @@ def changed(context: Any, **results: Any) -> list[int]:
 TWO = {("orders", 0): 5, ("orders", 1): 6}
 
 
-def test_a_fetch_without_session_returns_everything() -> None:
-    sessions = FetchSessions(10)
+@pytest.fixture
+def sessions() -> FetchSessions:
+    return FetchSessions(10)
+
+
+def test_a_fetch_without_session_returns_everything(sessions: FetchSessions) -> None:
     context = sessions.open(a_request(0, -1, TWO), BY_NAME)
     assert [(p.topic, p.partition, p.fetch_offset, p.max_bytes) for p in context.partitions] == [
         ("orders", 0, 5, 1_000),
@@ -96,8 +101,7 @@ def test_older_versions_have_no_session() -> None:
     assert context.session_id == 0
 
 
-def test_an_incremental_fetch_returns_only_changes() -> None:
-    sessions = FetchSessions(10)
+def test_an_incremental_fetch_returns_only_changes(sessions: FetchSessions) -> None:
     session = started(sessions, TWO)
     assert session > 0
     context = sessions.open(a_request(session, 1), BY_NAME)
@@ -110,8 +114,7 @@ def test_an_incremental_fetch_returns_only_changes() -> None:
     assert [wanted.partition for wanted, _ in context.filter(results)] == [1]
 
 
-def test_records_and_new_offsets_of_the_log_are_changes() -> None:
-    sessions = FetchSessions(10)
+def test_records_and_new_offsets_of_the_log_are_changes(sessions: FetchSessions) -> None:
     session = started(sessions, {("orders", 0): 5})
     assert changed(sessions.open(a_request(session, 1), BY_NAME), records=b"x") == [0]
     assert changed(sessions.open(a_request(session, 2), BY_NAME), log_start_offset=3) == [0]
@@ -119,8 +122,7 @@ def test_records_and_new_offsets_of_the_log_are_changes() -> None:
     assert changed(sessions.open(a_request(session, 4), BY_NAME), log_start_offset=3, last_stable_offset=4) == [0]
 
 
-def test_an_error_is_returned_each_time_and_so_is_the_first_result_after_it() -> None:
-    sessions = FetchSessions(10)
+def test_an_error_is_returned_each_time_and_so_is_the_first_result_after_it(sessions: FetchSessions) -> None:
     session = started(sessions, {("orders", 0): 5})
     batches = [
         changed(sessions.open(a_request(session, epoch), BY_NAME), error=e)
@@ -129,24 +131,21 @@ def test_an_error_is_returned_each_time_and_so_is_the_first_result_after_it() ->
     assert batches == [[0], [0], [0], []]
 
 
-def test_a_new_partition_is_returned_and_a_forgotten_one_is_not() -> None:
-    sessions = FetchSessions(10)
+def test_a_new_partition_is_returned_and_a_forgotten_one_is_not(sessions: FetchSessions) -> None:
     session = started(sessions, TWO)
     context = sessions.open(a_request(session, 1, {("clicks", 7): 0}, forget=[("orders", 0)]), BY_NAME)
     assert [(p.topic, p.partition) for p in context.partitions] == [("orders", 1), ("clicks", 7)]
     assert changed(context) == [7]
 
 
-def test_a_partition_that_had_records_is_read_last_next_time() -> None:
-    sessions = FetchSessions(10)
+def test_a_partition_that_had_records_is_read_last_next_time(sessions: FetchSessions) -> None:
     session = started(sessions, {("orders", n): 0 for n in range(3)})
     context = sessions.open(a_request(session, 1), BY_NAME)
     context.filter([(p, a_result(records=b"x" if p.partition == 0 else None)) for p in context.partitions])
     assert [p.partition for p in sessions.open(a_request(session, 2), BY_NAME).partitions] == [1, 2, 0]
 
 
-def test_an_unknown_session_and_a_wrong_epoch_have_different_errors() -> None:
-    sessions = FetchSessions(10)
+def test_an_unknown_session_and_a_wrong_epoch_have_different_errors(sessions: FetchSessions) -> None:
     session = started(sessions, TWO)
     assert sessions.open(a_request(session + 1, 1), BY_NAME).error is ErrorCode.FETCH_SESSION_ID_NOT_FOUND
     assert sessions.open(a_request(0, 1), BY_NAME).error is ErrorCode.FETCH_SESSION_ID_NOT_FOUND
@@ -157,8 +156,7 @@ def test_an_unknown_session_and_a_wrong_epoch_have_different_errors() -> None:
     assert sessions.open(a_request(session, 1), BY_NAME).error is ErrorCode.INVALID_FETCH_SESSION_EPOCH
 
 
-def test_another_user_cannot_use_or_close_a_session() -> None:
-    sessions = FetchSessions(10)
+def test_another_user_cannot_use_or_close_a_session(sessions: FetchSessions) -> None:
     context = sessions.open(a_request(0, 0, TWO), BY_NAME, "User:alice")
     changed(context)
     session = context.session_id
@@ -167,16 +165,14 @@ def test_another_user_cannot_use_or_close_a_session() -> None:
     assert len(sessions.open(a_request(session, 1), BY_NAME, "User:alice").partitions) == len(TWO)
 
 
-def test_epochs_wrap_to_one() -> None:
-    sessions = FetchSessions(10)
+def test_epochs_wrap_to_one(sessions: FetchSessions) -> None:
     session = started(sessions, TWO)
     sessions._sessions[session].epoch = EPOCH_MAX
     assert sessions.open(a_request(session, EPOCH_MAX), BY_NAME).error is ErrorCode.NONE
     assert sessions.open(a_request(session, 1), BY_NAME).error is ErrorCode.NONE
 
 
-def test_a_response_has_an_error_if_a_later_request_changed_the_session() -> None:
-    sessions = FetchSessions(10)
+def test_a_response_has_an_error_if_a_later_request_changed_the_session(sessions: FetchSessions) -> None:
     session = started(sessions, TWO)
     slow = sessions.open(a_request(session, 1), BY_NAME)
     sessions.open(a_request(session, 2), BY_NAME)
@@ -184,23 +180,20 @@ def test_a_response_has_an_error_if_a_later_request_changed_the_session() -> Non
     assert slow.error is ErrorCode.INVALID_FETCH_SESSION_EPOCH
 
 
-def test_a_session_uses_either_names_or_ids() -> None:
-    sessions = FetchSessions(10)
+def test_a_session_uses_either_names_or_ids(sessions: FetchSessions) -> None:
     named, by_id = started(sessions, TWO), started(sessions, TWO, BY_ID)
     assert sessions.open(a_request(named, 1, version=BY_ID), BY_ID).error is ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR
     assert sessions.open(a_request(by_id, 1), BY_NAME).error is ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR
     assert sessions.open(a_request(by_id, 1, version=BY_ID), BY_ID).error is ErrorCode.NONE
 
 
-def test_a_session_with_ids_contains_no_names() -> None:
-    sessions = FetchSessions(10)
+def test_a_session_with_ids_contains_no_names(sessions: FetchSessions) -> None:
     session = started(sessions, TWO, BY_ID)
     for wanted in sessions.open(a_request(session, 1, version=BY_ID), BY_ID).partitions:
         assert (wanted.topic, wanted.topic_id) == ("", id_of("orders"))
 
 
-def test_a_fetch_with_epoch_0_or_minus_1_closes_the_session() -> None:
-    sessions = FetchSessions(10)
+def test_a_fetch_with_epoch_0_or_minus_1_closes_the_session(sessions: FetchSessions) -> None:
     first = started(sessions, TWO)
     context = sessions.open(a_request(first, 0, TWO), BY_NAME)
     changed(context)
@@ -211,8 +204,7 @@ def test_a_fetch_with_epoch_0_or_minus_1_closes_the_session() -> None:
     assert (last.session_id, len(sessions)) == (0, 0)
 
 
-def test_a_session_without_partitions_is_closed() -> None:
-    sessions = FetchSessions(10)
+def test_a_session_without_partitions_is_closed(sessions: FetchSessions) -> None:
     context = sessions.open(a_request(started(sessions, TWO), 1, forget=TWO), BY_NAME)
     assert (context.session_id, context.error, context.partitions, len(sessions)) == (0, ErrorCode.NONE, [], 0)
 
