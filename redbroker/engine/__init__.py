@@ -7,7 +7,7 @@
 Each folder imports only those below it:
 
     startup.py         starts the embedded server; then `assembly.py` builds the engine
-    redis/  memory/    implement the storage: in Redis, and in Python for tests
+    redis/  memory/    implement the storage: on Redis, and on fakeredis for tests
     janitor/           retention and compaction
     tier/              the bucket with older records of tiered topics
     groups/            consumer groups and share groups, and their offsets

@@ -31,10 +31,9 @@ LUA = Path(__file__).with_name("lua")
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """A Lua script: the names of its keys, its source, and its SHA-1."""
+    """A Lua script: its name, its source, and its SHA-1."""
 
     name: str
-    keys: tuple[str, ...]
     source: bytes
     sha: bytes
 
@@ -79,7 +78,7 @@ def script(name: str) -> Script:
     if "REST" in words:
         lines.append(f"local REST = {len(typed) + 1}")
     source = "\n".join([*lines, _text(path)]).encode()
-    return Script(name, keys, source, hashlib.sha1(source).hexdigest().encode())
+    return Script(name, source, hashlib.sha1(source).hexdigest().encode())
 
 
 def for_database(script: Script, database: int) -> Script:

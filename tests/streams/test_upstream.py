@@ -17,7 +17,6 @@ from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.keys import TaskKeys
 from redbroker.engine.log.log import Append
-from redbroker.engine.memory.storage import MemoryStorage
 from redbroker.streams.ahead import AHEAD_RECORDS
 from redbroker.streams.upstream import STUCK_S, Progress, Upstream
 from redbroker.wire.records import Record, build_batch
@@ -54,18 +53,17 @@ async def test_a_task_is_behind_until_its_results_are_sent() -> None:
     app = RedBroker(application_id="app")
     app.stream("orders").group_by(lambda order: order, name="by-order").count()
     async with Engine.in_memory(Settings(), lambda: 0) as engine:
-        assert isinstance(engine.storage, MemoryStorage)
-        memory, keys = engine.storage.memory, TaskKeys("rb", "app", "orders", 0)
+        call, keys = engine.storage.call, TaskKeys("rb", "app", "orders", 0)
         topic = await engine.topics.ensure("orders", 1)
         upstream = Upstream(engine, "app", app.topology.subtopologies(), lambda: 0)
         assert (await upstream._find("app-by-order", {})).slowest_ms() == math.inf  # there are no records
 
         await engine.log.append([Append.of(topic, 0, build_batch([Record(0, 7, b"k", b"v")]))], acks=1, timeout_ms=1000)
         assert (await upstream._find("app-by-order", {})).slowest_ms() == -1
-        memory.hashes[keys.task] |= {b"in orders": b"1", b"sent app-by-order": b"5"}
-        memory.lists[keys.outbox].append(b"the result")
+        await call(keys.task, "HSET", keys.task, "in orders", 1, "sent app-by-order", 5)
+        await call(keys.outbox, "RPUSH", keys.outbox, "the result")
         assert (await upstream._find("app-by-order", {})).slowest_ms() == 5
-        memory.lists[keys.outbox].clear()
+        await call(keys.outbox, "DEL", keys.outbox)
         assert (await upstream._find("app-by-order", {})).slowest_ms() == math.inf
 
 

@@ -16,17 +16,15 @@ from redbroker.errors import KafkaError
 from tests.support.waiting import until
 
 
-def make_script(name: str, keys: int, source: str) -> Script:
+def make_script(name: str, source: str) -> Script:
     """A script that only tests use."""
     code = source.encode()
-    names = tuple(f"key{i}" for i in range(keys))
-    return Script(name, names, code, hashlib.sha1(code).hexdigest().encode())
+    return Script(name, code, hashlib.sha1(code).hexdigest().encode())
 
 
 # Like an idempotent append: number n of a producer is written once and in order, and duplicates are detected.
 ONCE = make_script(
     "once",
-    2,
     """
     local number, value = tonumber(ARGV[1]), ARGV[2]
     local last = tonumber(redis.call('HGET', KEYS[2], 'last') or '0')

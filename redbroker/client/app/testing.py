@@ -1,4 +1,4 @@
-"""Runs an app without a server: producer, consumers and groups are the real ones, only Redis is replaced by Python.
+"""Runs an app without a server: producer, consumers and groups are the real ones, only Redis is replaced by fakeredis.
 
     async with app.test() as t:
         await t.send("orders", Order(id=1), key="42")      # returns when the handlers have finished
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from redbroker.client.app.streams import StreamRunner
     from redbroker.client.app.subscription import DeclaredTopic
     from redbroker.engine.cluster.topic import Topic
-    from redbroker.engine.memory.store import Memory
+    from redbroker.engine.memory.server import MemoryServer
 
 __all__ = ["AppTest"]
 
@@ -196,10 +196,10 @@ class AppTest:
     # --- inside --------------------------------------------------------------------------------------------------
 
     @property
-    def _memory(self) -> Memory:
+    def _server(self) -> MemoryServer:
         storage = self.engine.storage
         assert isinstance(storage, MemoryStorage)
-        return storage.memory
+        return storage.server
 
     async def _finish_step(self, step_s: float) -> float:
         """Wait until all that is due is done, but at most for `step_s`. Returns how long the next step may take.
@@ -219,8 +219,11 @@ class AppTest:
 
     async def _next_due_ms(self) -> int | None:
         """When the next time limit, retry or job on the way is due."""
-        found = [self.clock.next_due_ms]
-        found += [each[0] for waiting in self._memory.delayed.values() for each in waiting if each[0] < APPENDED]
+        found, later = [self.clock.next_due_ms], (self.clock.now_ms() + 1, APPENDED - 1, "WITHSCORES", "LIMIT", 0, 1)
+        for topic in self.engine.topics.all().values():
+            for number in range(topic.partitions):
+                key = self.engine.log.partitions.get(topic, number).keys.delayed
+                found += map(int, self._server.command("ZRANGEBYSCORE", key, *later)[1:])
         found += [await each.next_due_ms() for each in self._app.working]
         return min((each for each in found if each is not None and each > self.clock.now_ms()), default=None)
 
@@ -246,7 +249,7 @@ class AppTest:
 
         One of them may send records to another that was checked before. Then the check does not count.
         """
-        streams, before = self._app.streams, self._stored()
+        streams, before = self._app.streams, self._server.appended
         return (
             (streams is None or await streams.is_settled())
             and await self._all_submitted()
@@ -255,12 +258,8 @@ class AppTest:
                 each.executor.in_flight or (each.outbox is not None and each.outbox.nbytes)
                 for each in self._app.running
             )
-            and before == self._stored()
+            and before == self._server.appended
         )
-
-    def _stored(self) -> int:
-        """How many offsets all logs have."""
-        return sum(each.log_end_offset for each in self._memory.logs.values())
 
     async def _all_submitted(self) -> bool:
         """Whether each subscription has submitted all records that are due to its executor, and queues their jobs.

@@ -1,8 +1,8 @@
 """A storage in memory, for tests without a server. `Engine.in_memory` uses it.
 
-Everything above the storage is the same code as in production. Where `RedisStorage` sends a script to Redis,
-`MemoryStorage` runs the same operation in Python (`scripts.py`). Replies arrive in the next iteration of the event
-loop. The caller provides the clock; after moving it, it calls `MemoryAnnouncements.moved_clock`.
+Everything above the storage is the same code as in production, and so are the scripts, which `server.py` runs. Replies
+arrive in the next iteration of the event loop. The caller provides the clock; after moving it, it calls
+`MemoryAnnouncements.moved_clock`.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.engine.announcements import Announcements, Channel
 from redbroker.engine.cluster.durability import Durability
-from redbroker.engine.memory.scripts import SCRIPTS
-from redbroker.engine.memory.store import Memory
+from redbroker.engine.memory.server import MemoryServer
+from redbroker.engine.redis.reply_errors import translate
 from redbroker.engine.scripts import Script
 from redbroker.engine.storage import Address, Argument, PendingReply
 from redbroker.errors import KafkaError
@@ -27,15 +27,15 @@ MEMORY = Address("memory", 0)
 
 
 class MemoryStorage:
-    """The storage's interface over Python's own dictionaries."""
+    """The storage's interface over a server inside the process."""
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
-        self.memory = Memory(now_ms)
+        self.server = MemoryServer(now_ms)
         self.stats = RedisStats()
 
     def call(self, key: bytes, *command: Argument, fail_fast: bool = False) -> asyncio.Future[Any]:
-        """Run one of the few commands that the engine sends outside scripts."""
-        return _answer(lambda: self.memory.command(*command))
+        """Run one command."""
+        return _answer(lambda: self.server.command(*command))
 
     def run(
         self,
@@ -46,9 +46,8 @@ class MemoryStorage:
         once: bool = False,
         fail_fast: bool = False,
     ) -> PendingReply:
-        """Run one operation: all of it, or nothing."""
-        named = _named(script, keys)
-        return _answer(lambda: SCRIPTS[script.name](self.memory, named, *args))
+        """Run a script."""
+        return _answer(lambda: self.server.run(script, keys, args))
 
     def flush(self, slot: int) -> None:
         """Nothing waits."""
@@ -63,9 +62,8 @@ class MemoryStorage:
         timeout_ms: int,
         once: bool = False,
     ) -> PendingReply:
-        """Run one operation; there are no replicas to wait for."""
-        named = _named(script, keys)
-        return _answer(lambda: (SCRIPTS[script.name](self.memory, named, *args), 0))
+        """Run a script; there are no replicas to wait for."""
+        return _answer(lambda: (self.server.run(script, keys, args), 0))
 
     keeps_in_sync = False
     quorum = None
@@ -103,20 +101,14 @@ class MemoryStorage:
         return asyncio.get_running_loop().time()
 
 
-def _named(script: Script, keys: Sequence[bytes]) -> dict[str, bytes]:
-    """Keys by their names in the script. It may get fewer, or more than it names."""
-    more = map(str, range(len(script.keys), len(keys)))
-    return dict(zip((*script.keys, *more), keys, strict=False))
-
-
 def _answer(work: Callable[[], Any]) -> PendingReply:
     """Run `work` at once, which keeps calls in order. Its result arrives in the next iteration of the event loop."""
     loop = asyncio.get_running_loop()
     future = PendingReply(loop=loop)
     try:
         result = work()
-    except KafkaError as error:
-        loop.call_soon(_settle, future, None, error)
+    except Exception as error:  # also a fault in a script: a real server replies with an error
+        loop.call_soon(_settle, future, None, KafkaError(*translate(str(error))))
     else:
         loop.call_soon(_settle, future, result, None)
     return future
@@ -149,7 +141,7 @@ class MemoryAnnouncements(Announcements):
 
     def __init__(self, storage: MemoryStorage) -> None:
         super().__init__()
-        storage.memory.publish = self.received
+        storage.server.publish = lambda channel, text: self._loop.call_soon(self.received, channel, text)
 
     def moved_clock(self) -> None:
         """The clock was moved: every waiter reads again."""

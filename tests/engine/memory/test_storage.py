@@ -1,9 +1,7 @@
-"""`MemoryStorage` returns what Redis returns: each test runs with both."""
+"""The engine does the same in memory and with Redis: each test runs with both."""
 
 from __future__ import annotations
 
-import asyncio
-import inspect
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -14,10 +12,7 @@ from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.offsets import NO_COMMIT, Commit
 from redbroker.engine.log.log import Append, Read
-from redbroker.engine.memory.scripts import SCRIPTS
-from redbroker.engine.scripts import LUA, all_scripts, contract
 from redbroker.errors import ErrorCode, KafkaError
-from redbroker.machines.classic_group import Heartbeat, JoinGroup, Leave, LeaveGroup, SyncGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.types import TopicPartition
@@ -64,51 +59,7 @@ async def error_of(call: Any) -> ErrorCode:
     return caught.value.code
 
 
-NOT_NEEDED = {
-    "worker_heartbeat", "register_worker", "deregister_worker", "exchange_demands",
-    "load_security", "change_security", "log_change", "take_changes", "read_leader_epochs",  # there are no workers
-    "confirm_end", "store_watermark", "confirm_epoch", "store_replica_count", "name_copies",  # no replicas
-    "retain", "dirty_bytes", "compact_copy", "compact_index", "compact_swap", "compact_write", "take_lease",
-    "release_lease",  # no retention and no compaction
-    "take_resending",  # no other process can resend letters
-    "claim_log",  # no mirror
-    "raise_level", "check_level",  # no later version
-}  # fmt: skip
-
-
-def test_memory_has_every_script_that_one_process_without_replicas_needs() -> None:
-    scripts = {each.name for each in all_scripts() if not each.name.startswith("tier_")}  # there is no bucket
-    assert scripts - SCRIPTS.keys() == NOT_NEEDED
-
-
-@pytest.mark.parametrize("name", SCRIPTS)
-def test_memory_names_arguments_as_the_scripts_do(name: str) -> None:
-    words = contract(LUA / f"{name}.lua")
-    _, _, *parameters = inspect.signature(SCRIPTS[name]).parameters.values()
-    names = [each.name for each in parameters if each.kind is not each.VAR_POSITIONAL]
-    assert names == [argument.partition(":")[0] for argument in words.get("ARGV", [])]
-    assert (len(names) < len(parameters)) == ("REST" in words)
-
-
 # --- topics ---------------------------------------------------------------------------------------------------
-
-
-async def test_topics_can_be_created_grown_configured_and_deleted(engine: Engine) -> None:
-    topic = await engine.topics.create("orders", 2, {"retention.ms": "1000"})
-    assert (topic.partitions, topic.retention_ms) == (2, 1000)
-    assert await error_of(engine.topics.create("orders")) is ErrorCode.TOPIC_ALREADY_EXISTS
-    assert (await engine.topics.ensure("orders")) is topic
-    assert (await engine.topics.grow("orders", 3)).partitions == 3
-    assert await error_of(engine.topics.grow("orders", 3)) is ErrorCode.INVALID_PARTITIONS
-    assert (await engine.topics.configure("orders", {}, ["retention.ms"])).configs == {}
-    await engine.topics.delete("orders")
-    assert engine.topics.get("orders") is None
-    assert await error_of(engine.topics.delete("orders")) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-
-
-async def test_names_that_differ_in_dots_collide(engine: Engine) -> None:
-    await engine.topics.create("my.orders")
-    assert await error_of(engine.topics.create("my_orders")) is ErrorCode.INVALID_TOPIC_EXCEPTION
 
 
 async def test_a_topic_that_is_created_again_has_no_records_and_no_offsets(engine: Engine) -> None:
@@ -136,122 +87,7 @@ async def test_a_producer_continues_in_a_topic_that_is_created_again(engine: Eng
     assert code(await put(engine, topic, batch(5, producer=8))) is ErrorCode.NOT_LEADER_OR_FOLLOWER
 
 
-# --- log ------------------------------------------------------------------------------------------------------
-
-
-async def test_appended_records_can_be_read_from_any_offset(engine: Engine) -> None:
-    topic = await engine.topics.create("orders", 1)
-    batches = [a_batch(count) for count in (1, 10, 3)]
-    assert [(await put(engine, topic, batch)).base_offset for batch in batches] == [0, 1, 11]
-    result = await get(engine, topic, 0)
-    assert [each.batch for each in result.batches] == batches
-    assert (result.log_start_offset, result.high_watermark, result.leader_epoch) == (0, 14, 1)
-    assert [each.base_offset for each in (await get(engine, topic, 7)).batches] == [1, 11]
-    assert code(await get(engine, topic, 15)) is ErrorCode.OFFSET_OUT_OF_RANGE
-    assert code(await get(engine, topic, 0, epoch=2)) is ErrorCode.UNKNOWN_LEADER_EPOCH
-
-
-async def test_the_sequence_of_an_idempotent_producer_is_checked(engine: Engine) -> None:
-    topic = await engine.topics.create("orders", 1)
-
-    async def send(sequence: int, epoch: int = 0, count: int = 2) -> Any:
-        batch = a_batch(count, producer_id=7, producer_epoch=epoch, base_sequence=sequence)
-        return code(await put(engine, topic, batch))
-
-    sent = [await send(sequence) for sequence in range(0, 14, 2)]
-    again = [await send(sequence) for sequence in range(4, 14, 2)]
-    assert [each.base_offset for each in again] == [each.base_offset for each in sent[2:]]
-    assert all(each.duplicate for each in again)
-    assert await send(0) is ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER  # not one of the last five batches
-    assert await send(16) is ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
-    assert await send(2, epoch=1) is ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
-    assert (await send(0, epoch=1)).base_offset == 14
-    assert await send(14) is ErrorCode.INVALID_PRODUCER_EPOCH
-    assert (await get(engine, topic, 0)).high_watermark == 16
-
-
-async def test_a_wait_ends_with_the_next_append(engine: Engine) -> None:
-    topic = await engine.topics.create("orders", 1)
-    read = Read(topic, 0, 0, 1 << 20)
-    [before] = await engine.log.read([read], max_bytes=1 << 20)
-
-    async def woken() -> None:
-        while (await get(engine, topic, 0)).high_watermark == 0:
-            assert list(await engine.log.wait([(read, before)], 1, 10)) == [0]
-
-    waiting = asyncio.create_task(woken())
-    await asyncio.sleep(0)
-    await put(engine, topic, a_batch())
-    await asyncio.wait_for(waiting, 5)
-    [after] = await engine.log.read([read], max_bytes=1 << 20)
-    assert not await engine.log.wait([(read, after)], 1 << 20, 0.02)
-
-
-async def test_timestamps_bounds_epochs_and_trimming(engine: Engine) -> None:
-    topic = await engine.topics.create("orders", 1)
-    for time in (1000, 2000, 3000):
-        await put(engine, topic, a_batch(5, time=time))
-    log = engine.log
-    assert await log.find_time([(topic, 0, at) for at in (0, 1003, 2500, 9000)]) == [
-        (0, 1000, 1), (3, 1003, 1), (10, 3000, 1), None,
-    ]  # fmt: skip
-    assert await log.find_max_time([(topic, 0)]) == [(14, 3004, 1)]
-    assert await log.epoch_end([(topic, 0, epoch) for epoch in (0, 1, 2)]) == [(0, 0, 1), (1, 15, 1), (-1, -1, 1)]
-    assert await log.trim([(topic, 0, 7)]) == [7]
-    assert code((await log.trim([(topic, 0, 16)]))[0]) is ErrorCode.OFFSET_OUT_OF_RANGE
-    [bounds] = await log.bounds([(topic, 0)])
-    assert not isinstance(bounds, KafkaError)
-    assert (bounds.log_start_offset, bounds.high_watermark, bounds.max_timestamp) == (7, 15, 3004)
-    assert [each.base_offset for each in (await get(engine, topic, 7)).batches] == [5, 10]
-    assert code(await get(engine, topic, 6)) is ErrorCode.OFFSET_OUT_OF_RANGE
-
-
 # --- groups ---------------------------------------------------------------------------------------------------
-
-
-def join(member_id: str = "", new_id: str = "a") -> JoinGroup:
-    return JoinGroup(member_id, new_id, None, "client", "/host", 10_000, 60_000, "consumer", (("range", b""),), False)
-
-
-async def test_a_classic_group_joins_syncs_commits_and_leaves(engine: Engine) -> None:
-    joined = await engine.groups.handle("g", join())
-    me, generation = joined.member_id, joined.generation
-    assert joined.leader == me
-    commit = [Commit("orders", 0, 5, 1, "note")]
-    waiting: dict[str, Any] = {"member_id": me, "epoch": generation}
-    assert await error_of(engine.offsets.commit("g", commit, **waiting)) is ErrorCode.REBALANCE_IN_PROGRESS
-    synced = await engine.groups.handle("g", SyncGroup(me, generation, None, "consumer", "range", ((me, b"mine"),)))
-    assert synced.assignment == b"mine"
-    assert await engine.groups.heartbeat("g", me, generation)
-    assert await error_of(engine.groups.heartbeat("g", me, generation + 1)) is ErrorCode.ILLEGAL_GENERATION
-    assert await error_of(engine.groups.heartbeat("g", "unknown", generation)) is ErrorCode.UNKNOWN_MEMBER_ID
-    await engine.offsets.commit("g", commit, **waiting)
-    assert (await engine.offsets.fetch("g", [FIRST]))[FIRST][:3] == (5, 1, "note")
-    assert await error_of(engine.offsets.commit("g", commit, member_id=me, epoch=0)) is ErrorCode.ILLEGAL_GENERATION
-    assert await error_of(engine.offsets.commit("g", commit)) is ErrorCode.UNKNOWN_MEMBER_ID
-    assert [code(each) for each in await engine.groups.delete(["g"])] == [ErrorCode.NON_EMPTY_GROUP]
-    await engine.groups.handle("g", LeaveGroup((Leave(me),)))
-    assert [(each.name, each.state) for each in await engine.groups.list()] == [("g", "Empty")]
-    deleted = await engine.groups.delete(["g", "h"])
-    assert [code(each) for each in deleted] == [None, ErrorCode.GROUP_ID_NOT_FOUND]
-
-
-async def test_a_waiting_join_ends_when_the_others_have_joined(engine: Engine) -> None:
-    first = await engine.groups.handle("g", join())
-    me, generation = first.member_id, first.generation
-    await engine.groups.handle("g", SyncGroup(me, generation, None, "consumer", "range", ((me, b"x"),)))
-    second = asyncio.create_task(engine.groups.handle("g", join(new_id="b")))
-    async with asyncio.timeout(5):
-        while True:
-            try:
-                await engine.groups.handle("g", Heartbeat(me, generation))
-            except KafkaError as error:
-                assert error.code is ErrorCode.REBALANCE_IN_PROGRESS
-                break
-            await asyncio.sleep(0)
-        again, other = await asyncio.gather(engine.groups.handle("g", join(me, me)), second)
-    assert again.generation == other.generation == generation + 1
-    assert again.leader == other.leader == me
 
 
 async def test_members_of_the_consumer_protocol_share_partitions(engine: Engine) -> None:
@@ -320,18 +156,6 @@ async def test_a_member_can_commit_with_the_epoch_since_which_it_owns_a_partitio
         ("b", old, (kept,)),
     ):  # fmt: skip
         assert await error_of(commit(member_id, epoch, *partitions)) is ErrorCode.STALE_MEMBER_EPOCH
-
-
-async def test_offsets_without_a_group_are_stored_listed_and_deleted(engine: Engine) -> None:
-    await engine.topics.create("orders", 2)
-    second = TopicPartition("orders", 1)
-    await engine.offsets.commit("g", [Commit("orders", 0, 5), Commit("orders", 1, 6)])
-    assert {each: what.offset for each, what in (await engine.offsets.fetch("g")).items()} == {FIRST: 5, second: 6}
-    assert [each.name for each in await engine.groups.list()] == ["g"]
-    assert await engine.groups.delete(["g"]) == [None]
-    assert await engine.offsets.fetch("g") == {}
-    gone = Commit("orders", 0, 5)
-    assert await error_of(engine.offsets.commit("h", [gone], member_id="m", epoch=3)) is ErrorCode.GROUP_ID_NOT_FOUND
 
 
 async def test_offsets_move_only_if_they_are_still_known(engine: Engine) -> None:

@@ -36,7 +36,7 @@ async def test_an_error_of_a_script_is_raised_as_the_kafka_error(valkey: Server)
             await storage.run(ONCE, keys_of("rejection"), [7, b""])
         assert rejected.value.code is ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
         assert rejected.value.message == "after 0"
-        raising = make_script("raising", 1, "return redis.call('NONSENSE')")
+        raising = make_script("raising", "return redis.call('NONSENSE')")
         with pytest.raises(KafkaError) as unknown:
             await storage.run(raising, [b"k"], [])
         assert unknown.value.code is ErrorCode.UNKNOWN_SERVER_ERROR

@@ -239,11 +239,7 @@ def test_each_record_is_acquired_until_it_is_finished(
 
 async def in_flight(engine: Engine, share: Any) -> dict[int, tuple[int, str]]:
     """The attempts and the owner of all records in flight, as they are stored."""
-    if hasattr(engine.storage, "memory"):
-        held = engine.storage.memory.shares[share.partition.keys.shares][GROUP].held
-        ranges = [(each.first, each.last, each.attempts, each.owner) for each in held]
-    else:
-        stored = await engine.storage.call(share.keys.held, "ZRANGE", share.keys.held, 0, -1)
-        words = [text.decode().split() for text in stored]
-        ranges = [(int(first), int(last), int(attempts), owner) for first, last, attempts, _, owner in words]
+    stored = await engine.storage.call(share.keys.held, "ZRANGE", share.keys.held, 0, -1)
+    words = [text.decode().split() for text in stored]
+    ranges = [(int(first), int(last), int(attempts), owner) for first, last, attempts, _, owner in words]
     return {offset: each[2:] for each in ranges for offset in range(each[0], each[1] + 1)}

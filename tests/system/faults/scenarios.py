@@ -262,7 +262,7 @@ def patched_scripts(line: bytes, instead: bytes) -> Iterator[None]:
     before = [(each, each.source, each.sha) for each in hit]
     try:
         for each in hit:
-            other = make_script(each.name, 0, each.source.replace(line, instead).decode())
+            other = make_script(each.name, each.source.replace(line, instead).decode())
             object.__setattr__(each, "source", other.source)
             object.__setattr__(each, "sha", other.sha)
         yield
