@@ -15,10 +15,6 @@ def members(count: int, *topics: str) -> dict[str, Subscriber]:
     return {f"m{number}": Subscriber(frozenset(topics)) for number in range(count)}
 
 
-def sizes(target: dict[str, Partitions]) -> list[int]:
-    return sorted(map(len, target.values()))
-
-
 def readers(target: dict[str, Partitions]) -> Counter[tuple[str, int]]:
     return Counter(each for given in target.values() for each in given)
 

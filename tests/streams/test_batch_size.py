@@ -71,7 +71,7 @@ async def test_a_batch_with_many_results_is_divided(case: str, monkeypatch: pyte
     assert max(sizes) <= most
 
 
-async def test_slow_functions_do_not_stop_the_heartbeats() -> None:
+async def test_slow_functions_do_not_stop_the_heartbeats(app: RedBroker) -> None:
     """All records together need 1.5 s. A group waits for heartbeats only as long as its session."""
     pauses = [0.0]
 
@@ -81,7 +81,6 @@ async def test_slow_functions_do_not_stop_the_heartbeats() -> None:
             await asyncio.sleep(0)
             pauses.append(time.monotonic() - before)
 
-    app = RedBroker(application_id="test")
     app.stream("in", partitions=1).peek(lambda value: time.sleep(0.015)).to("out")
     async with app.test() as t:
         beats = asyncio.create_task(beat())

@@ -24,9 +24,8 @@ from tests.support.streams import send_together
     ],
 )
 async def test_records_without_key_or_value_are_skipped(
-    make: Callable[[RedBroker, Stream], Flow], skipped: int
+    app: RedBroker, make: Callable[[RedBroker, Stream], Flow], skipped: int
 ) -> None:
-    app = RedBroker(application_id="test")
     make(app, app.stream("in", partitions=1))
     async with app.test() as t:
         await send_together(t, "in", [("a", 1, 1), (None, 2, 1), ("c", None, 1)])

@@ -102,8 +102,7 @@ async def append(t: AppTest, batch: bytes) -> None:
     await t.settle()
 
 
-async def test_an_output_that_its_topic_rejects_fails_the_record() -> None:
-    app = RedBroker(application_id="test")
+async def test_an_output_that_its_topic_rejects_fails_the_record(app: RedBroker) -> None:
     app.topic("out", key=str, value=str, partitions=1, configs={"max.message.bytes": 20_000})
     app.stream("in", partitions=1, on_failure="skip").map(lambda size: "x" * size).to("out")
     async with app.test() as t:
@@ -111,13 +110,12 @@ async def test_an_output_that_its_topic_rejects_fails_the_record() -> None:
         assert [len(value) for value in await t.sent("out")] == [3, 19_000]
 
 
-async def test_what_a_function_has_forwarded_before_it_fails_is_discarded() -> None:
+async def test_what_a_function_has_forwarded_before_it_fails_is_discarded(app: RedBroker) -> None:
     def forward(value: int, ctx: Any) -> None:
         ctx.state = (ctx.state or 0) + value
         ctx.forward(ctx.state)
         1 / value
 
-    app = RedBroker(application_id="test")
     app.topic("out", key=str, value=int, partitions=1)
     app.stream("in", partitions=1, on_failure="skip").process(forward, store="sums").to("out")
     async with app.test() as t:
@@ -143,9 +141,8 @@ def test_the_code_of_a_failed_record_is_not_retriable() -> None:
 
 
 @pytest.mark.parametrize("policy", ["skip", "raise"])
-async def test_a_final_result_that_cannot_be_processed(policy: Any) -> None:
+async def test_a_final_result_that_cannot_be_processed(app: RedBroker, policy: Any) -> None:
     """Only its own result is missing, and each other one comes once."""
-    app = RedBroker(application_id="test")
     app.topic("out", key=bytes, value=float, partitions=1)
     counts = app.stream("in", partitions=1, on_failure=policy).group_by_key().windowed_by(tumbling(SECOND)).final()
     counts.reduce(lambda total, value: total + value).map(lambda total: 1 / total).to("out")

@@ -70,16 +70,14 @@ CASES: dict[str, Callable[[Stream], Stream]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
-async def test_only_the_record_fails_for_which_a_function_does_something_odd(case: str) -> None:
-    app = RedBroker(application_id="test")
+async def test_only_the_record_fails_for_which_a_function_does_something_odd(app: RedBroker, case: str) -> None:
     CASES[case](app.stream("in", partitions=1, on_failure="skip")).to("out")
     async with app.test() as t:
         await send_together(t, "in", [("k", value, value) for value in (1, 2, 3, 4)])
         assert sorted(await t.sent("out")) == [b"1", b"3", b"4"]
 
 
-async def test_a_timer_that_never_ends_is_an_error() -> None:
-    app = RedBroker(application_id="test")
+async def test_a_timer_that_never_ends_is_an_error(app: RedBroker) -> None:
     lines = app.stream("in", partitions=1, on_failure="skip")
     lines.process(
         lambda value, ctx: ctx.set_timer(ctx.timestamp_ms), on_timer=lambda key, ctx: ctx.set_timer(ctx.timestamp_ms)
@@ -89,8 +87,7 @@ async def test_a_timer_that_never_ends_is_an_error() -> None:
         await t.send("in", 1, key="k")
 
 
-async def test_timers_can_be_fractions_and_never() -> None:
-    app = RedBroker(application_id="test")
+async def test_timers_can_be_fractions_and_never(app: RedBroker) -> None:
     lines = app.stream("in", partitions=1)
     lines.process(lambda value, ctx: ctx.set_timer(value), on_timer=lambda key, ctx: ctx.forward(key)).to("out")
     async with app.test() as t:
@@ -109,8 +106,7 @@ def test_async_functions_and_generators_are_refused_where_they_are_wrong() -> No
         lines.filter(count_up)
 
 
-async def test_headers_of_producers_do_not_set_the_stream_time() -> None:
-    app = RedBroker(application_id="test")
+async def test_headers_of_producers_do_not_set_the_stream_time(app: RedBroker) -> None:
     lines = app.stream("in", partitions=1)
     lines.group_by(lambda value: "k").windowed_by(tumbling(timedelta(seconds=1))).count().to("out")
     async with app.test() as t:
@@ -176,9 +172,8 @@ CHANGING: dict[str, tuple[Callable[[RedBroker, Stream], Flow], list[Any]]] = {
 
 
 @pytest.mark.parametrize("case", CHANGING)
-async def test_functions_may_change_their_arguments(case: str) -> None:
+async def test_functions_may_change_their_arguments(app: RedBroker, case: str) -> None:
     """Each result is what the function has returned at that moment."""
-    app = RedBroker(application_id="test")
     app.topic("right", key=str, value=Any, partitions=1)
     make, expected = CHANGING[case]
     make(app, app.stream("left", partitions=1)).to("out")  # type: ignore[attr-defined]
@@ -216,8 +211,7 @@ FOLDS: dict[str, Callable[[Stream], Any]] = {
 
 
 @pytest.mark.parametrize("name", FOLDS)
-async def test_a_missing_return_is_logged_once(name: str, caplog: pytest.LogCaptureFixture) -> None:
-    app = RedBroker(application_id="test")
+async def test_a_missing_return_is_logged_once(app: RedBroker, name: str, caplog: pytest.LogCaptureFixture) -> None:
     FOLDS[name](app.stream("in", partitions=1))
     async with app.test() as t:
         await send_together(t, "in", [("a", 1, 1), ("a", 2, 2), ("a", 3, 3), ("a", 4, 4)])
@@ -226,8 +220,7 @@ async def test_a_missing_return_is_logged_once(name: str, caplog: pytest.LogCapt
     assert "<lambda> (test_functions.py:" in found[0]
 
 
-async def test_none_deletes_an_aggregate_on_purpose(caplog: pytest.LogCaptureFixture) -> None:
-    app = RedBroker(application_id="test")
+async def test_none_deletes_an_aggregate_on_purpose(app: RedBroker, caplog: pytest.LogCaptureFixture) -> None:
     orders = app.stream("in", partitions=1).group_by_key()
     orders.aggregate(list, add_all, store="all")
     orders.aggregate(lambda: 0, lambda value, count: count + value or None, store="sum")

@@ -21,8 +21,6 @@ from redbroker.client.app.encoding import cached_serializer
 from redbroker.streams.own_types import Types
 from redbroker.streams.serdes import JSON, TEXT
 
-pytestmark = pytest.mark.anyio
-
 
 class Genre(enum.Enum):
     HIP_HOP = "hip hop"

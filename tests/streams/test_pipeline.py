@@ -49,8 +49,7 @@ def results_of_timers(stream: Stream) -> Stream:
 
 @pytest.mark.parametrize("make", [final_results, timers, results_of_timers])
 @pytest.mark.parametrize("together", [True, False])
-async def test_only_what_fails_is_skipped(make: Any, together: bool) -> None:
-    app = RedBroker(application_id="test")
+async def test_only_what_fails_is_skipped(app: RedBroker, make: Any, together: bool) -> None:
     make(app.stream("in", partitions=1, on_failure="skip")).to("out")
     records = [(key, 1, 1) for key in KEYS]
     last = [("end", 1, 10), ("k30", 1, 11)]
@@ -62,8 +61,7 @@ async def test_only_what_fails_is_skipped(make: Any, together: bool) -> None:
 
 
 @pytest.mark.parametrize("make", [final_results, timers])
-async def test_the_app_stops_by_default(make: Any) -> None:
-    app = RedBroker(application_id="test")
+async def test_the_app_stops_by_default(app: RedBroker, make: Any) -> None:
     make(app.stream("in", partitions=1)).to("out")
     with pytest.raises(KafkaError, match="cannot be processed: ValueError: k30 is wrong"):
         async with app.test() as t:

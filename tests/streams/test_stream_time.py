@@ -92,7 +92,7 @@ def test_nothing_is_due_before_a_record_that_an_earlier_version_has_left() -> No
     assert time.advance() == 50
 
 
-async def test_a_task_that_is_behind_holds_the_time_back() -> None:
+async def test_a_task_that_is_behind_holds_the_time_back(app: RedBroker) -> None:
     """One partition is at 1000, the other is still working on a record of 50."""
     free = asyncio.Event()
 
@@ -108,7 +108,6 @@ async def test_a_task_that_is_behind_holds_the_time_back() -> None:
     def end(key: str, ctx: KeyContext) -> None:
         ctx.forward(ctx.state)
 
-    app = RedBroker(application_id="test")
     orders = app.stream("orders", partitions=2, timestamp=lambda order: int(order["at"]))
     orders.map_async(slowly).group_by(lambda order: order["user"]).process(count, on_timer=end, store="counts").to(
         "out"

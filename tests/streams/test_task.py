@@ -12,9 +12,7 @@ from redbroker import Connection, KafkaError, RedBroker
 from redbroker.streams import batch_size
 from redbroker.streams.task import Task
 from tests.support.servers import Server
-from tests.support.streams import send_together
-
-pytestmark = pytest.mark.anyio
+from tests.support.streams import send_together, until_settled
 
 WORDS = ["a b a", "b a", "c c b a", "d", "a a"]
 
@@ -46,12 +44,8 @@ async def test_words_are_counted_and_the_next_process_continues(valkey: Server) 
         async with app:
             for number, line in enumerate(WORDS):
                 await app.send("lines", line, key=str(number))
-            assert app.streams is not None
-            async with asyncio.timeout(20):
-                while not await app.streams.is_settled():  # noqa: ASYNC110
-                    await asyncio.sleep(0.01)
-            topic = app.connection.engine.topics.get("counts")
-            assert topic is not None
+            await until_settled(app)
+            topic = app.connection.engine.topics.all()["counts"]
             bounds = await app.connection.engine.log.bounds([(topic, 0), (topic, 1)])
             assert sum(each.log_end_offset for each in bounds) == run * 12  # type: ignore[union-attr]
 
@@ -71,8 +65,7 @@ async def test_commits_with_large_state_have_few_records(monkeypatch: pytest.Mon
     assert repr(new) == repr(running) == "<Task lines:0 of words: not open>"
 
 
-async def test_large_records_fit_into_internal_topics() -> None:
-    app = RedBroker(application_id="test")
+async def test_large_records_fit_into_internal_topics(app: RedBroker) -> None:
     app.topic("in", key=str, value=str, configs={"max.message.bytes": 5_000_000})
     app.topic("out", key=str, value=str, configs={"max.message.bytes": 5_000_000})
     app.stream("in").group_by(lambda value: "k").reduce(max).to("out")

@@ -11,8 +11,7 @@ from redbroker import KafkaError, RedBroker, tumbling
 from tests.support.streams import send_together
 
 
-async def test_a_batch_that_meets_itself_gives_the_results_of_single_records() -> None:
-    app = RedBroker(application_id="test")
+async def test_a_batch_that_meets_itself_gives_the_results_of_single_records(app: RedBroker) -> None:
     numbers = app.stream("in", partitions=1)
     low, rest = numbers.branch(lambda n: n < 2)
     low.merge(rest).to("merged")
@@ -24,8 +23,7 @@ async def test_a_batch_that_meets_itself_gives_the_results_of_single_records() -
             assert [record.value for record in await t.records(topic)] == [b"0", b"2", b"1", b"3"]
 
 
-async def test_only_sources_that_meet_themselves_are_processed_one_by_one() -> None:
-    app = RedBroker(application_id="test")
+async def test_only_sources_that_meet_themselves_are_processed_one_by_one(app: RedBroker) -> None:
     left, right = app.stream("left"), app.stream("right")
     left.merge(right).to("out")
     left.filter(lambda n: n < 2).to("low")
@@ -44,8 +42,7 @@ async def test_only_sources_that_meet_themselves_are_processed_one_by_one() -> N
         (lambda app: app.global_table("b"), "a table joins only other tables"),
     ],
 )
-def test_wrong_joins_of_tables_are_refused(make: Any, problem: str) -> None:
-    app = RedBroker(application_id="test")
+def test_wrong_joins_of_tables_are_refused(app: RedBroker, make: Any, problem: str) -> None:
     with pytest.raises(KafkaError, match=problem):
         app.table("a").join(make(app), lambda one, other: one, how="right")
     with pytest.raises(KafkaError, match="how='outer' is not possible with on="):
@@ -78,9 +75,8 @@ def test_a_name_that_is_used_twice_can_be_changed(first: tuple[str, Any], second
         again(stream, **{other: "x"})
 
 
-async def test_a_topic_is_a_stream_and_a_table() -> None:
+async def test_a_topic_is_a_stream_and_a_table(app: RedBroker) -> None:
     """A table has the record already when a join gets it, as with `to_table`."""
-    app = RedBroker(application_id="test")
     prices = app.stream("prices", partitions=1, dlq="failed")
     prices.join(app.table("prices", ttl=timedelta(1)), lambda new, row: [new, row]).to("both")
     app.stream("prices", dlq="failed").map(lambda price: price + 1).to("more")
@@ -91,8 +87,7 @@ async def test_a_topic_is_a_stream_and_a_table() -> None:
         assert await app.query("prices").get("tea") == 6
 
 
-def test_a_topic_that_is_read_twice_has_the_same_options() -> None:
-    app = RedBroker(application_id="test")
+def test_a_topic_that_is_read_twice_has_the_same_options(app: RedBroker) -> None:
     app.stream("prices")
     app.global_table("countries")
     with pytest.raises(KafkaError, match="Fix: pass timestamp= where it is read first"):

@@ -21,8 +21,6 @@ from redbroker.streams.ahead import AHEAD_RECORDS
 from redbroker.streams.upstream import STUCK_S, Progress, Upstream
 from redbroker.wire.records import Record, build_batch
 
-pytestmark = pytest.mark.anyio
-
 HOUR_MS = 3_600_000
 
 
@@ -77,8 +75,7 @@ async def test_a_replay_closes_no_window_early() -> None:
     random = Random(1)
     expected: Counter[tuple[str, int]] = Counter()
     async with app.test() as t:
-        topic = t.engine.topics.get("clicks")
-        assert topic is not None
+        topic = t.engine.topics.all()["clicks"]
         appends = []
         for partition in range(4):
             records, time_ms = [], 0

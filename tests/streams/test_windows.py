@@ -48,8 +48,7 @@ def test_each_time_is_in_one_window(period: Any, tz: str) -> None:
 
 
 @pytest.mark.parametrize(("day", "hours"), [((2025, 3, 30), 23), ((2025, 10, 26), 25), ((2025, 5, 1), 24)])
-async def test_a_day_ends_at_midnight(day: tuple[int, int, int], hours: int) -> None:
-    app = RedBroker(application_id="test")
+async def test_a_day_ends_at_midnight(app: RedBroker, day: tuple[int, int, int], hours: int) -> None:
     app.topic("out", key=WindowedKey, value=int)
     days = tumbling("day", tz="Europe/Berlin", grace=timedelta(hours=1))
     orders = app.stream("orders", partitions=1).group_by_key()
@@ -65,8 +64,7 @@ async def test_a_day_ends_at_midnight(day: tuple[int, int, int], hours: int) -> 
         assert await t.sent("late") == [b"3"]
 
 
-async def test_months_are_kept_for_queries() -> None:
-    app = RedBroker(application_id="test")
+async def test_months_are_kept_for_queries(app: RedBroker) -> None:
     months = tumbling("month", tz="Europe/Berlin")
     orders = app.stream("orders", partitions=1).group_by_key()
     orders.windowed_by(months, retention=timedelta(days=58)).count(store="months")

@@ -54,9 +54,13 @@ async def stored(worker: DirectWorker, topic: Topic, partition: int = 0) -> list
     return [each.batch for each in result.batches]  # type: ignore[union-attr]
 
 
+@pytest.fixture
+async def topic(worker: DirectWorker) -> Topic:
+    return await worker.topic()
+
+
 @pytest.mark.parametrize("version", range(API.low, API.high + 1))
-async def test_every_version_returns_offsets(worker: DirectWorker, version: int) -> None:
-    topic = await worker.topic()
+async def test_every_version_returns_offsets(worker: DirectWorker, topic: Topic, version: int) -> None:
     first = await put_one(worker, a_batch(b"a", b"b"), version=version)
     second = await put_one(worker, a_batch(b"c"), version=version)
     assert [(each.error_code, each.base_offset) for each in (first, second)] == [(0, 0), (0, 2)]
@@ -71,23 +75,20 @@ def test_v0_is_advertised_because_librdkafka_needs_it_to_compress() -> None:
 
 
 @pytest.mark.parametrize("codec", ["none", "gzip", "snappy", "lz4", "zstd"])
-async def test_batches_of_every_codec_are_stored_unchanged(worker: DirectWorker, codec: str) -> None:
-    topic = await worker.topic()
+async def test_batches_of_every_codec_are_stored_unchanged(worker: DirectWorker, topic: Topic, codec: str) -> None:
     batch = a_batch(b"v" * 1000, None, codec=codec)
     assert (await put_one(worker, batch)).error_code == 0
     assert await stored(worker, topic) == [batch]
 
 
 @pytest.mark.parametrize("acks", [1, -1])
-async def test_records_are_appended_with_acks_1_and_all(worker: DirectWorker, acks: int) -> None:
-    topic = await worker.topic()
+async def test_records_are_appended_with_acks_1_and_all(worker: DirectWorker, topic: Topic, acks: int) -> None:
     assert (await put_one(worker, a_batch(), acks=acks)).error_code == 0
     assert len(await stored(worker, topic)) == 1
 
 
-async def test_a_worker_that_stops_sends_producers_to_the_new_leader(worker: DirectWorker) -> None:
+async def test_a_worker_that_stops_sends_producers_to_the_new_leader(worker: DirectWorker, topic: Topic) -> None:
     """But with acks=0, no client would repeat the record."""
-    topic = await worker.topic()
     worker.broker.leaving = True
     assert (await put_one(worker, a_batch(b"refused"))).error_code == ErrorCode.NOT_LEADER_OR_FOLLOWER
     data = Data(name="orders", topic_id=NULL_UUID, partition_data=[Part(0, a_batch(b"without response"))])
@@ -96,15 +97,13 @@ async def test_a_worker_that_stops_sends_producers_to_the_new_leader(worker: Dir
 
 
 @pytest.mark.parametrize("acks", [2, -2, 32767])
-async def test_with_invalid_acks_nothing_is_appended(worker: DirectWorker, acks: int) -> None:
-    topic = await worker.topic()
+async def test_with_invalid_acks_nothing_is_appended(worker: DirectWorker, topic: Topic, acks: int) -> None:
     result = await put_one(worker, a_batch(), acks=acks)
     assert (result.error_code, result.base_offset) == (ErrorCode.INVALID_REQUIRED_ACKS, -1)
     assert await stored(worker, topic) == []
 
 
-async def test_with_acks_0_records_are_appended_without_a_response(worker: DirectWorker) -> None:
-    topic = await worker.topic()
+async def test_with_acks_0_records_are_appended_without_a_response(worker: DirectWorker, topic: Topic) -> None:
     data = Data("orders", partition_data=[Part(0, a_batch())])
     assert await worker.send(API, 9, acks=0, timeout_ms=1000, topic_data=[data]) is None
     assert len(await stored(worker, topic)) == 1
@@ -228,8 +227,9 @@ async def test_a_batch_above_max_message_bytes_is_too_large(worker: DirectWorker
     ],
     ids=["null", "empty", "two batches", "control", "cut", "magic 1"],
 )
-async def test_an_invalid_batch_is_rejected(worker: DirectWorker, batch: bytes | None, error: ErrorCode) -> None:
-    topic = await worker.topic()
+async def test_an_invalid_batch_is_rejected(
+    worker: DirectWorker, topic: Topic, batch: bytes | None, error: ErrorCode
+) -> None:
     result = await put_one(worker, batch)
     assert result.error_code == error
     assert result.error_message
@@ -243,16 +243,16 @@ async def test_zstd_needs_version_7(worker: DirectWorker) -> None:
     assert (await put_one(worker, batch, version=7)).error_code == 0
 
 
-async def test_a_transactional_batch_requires_a_transactional_id(worker: DirectWorker) -> None:
-    topic = await worker.topic()
+async def test_a_transactional_batch_requires_a_transactional_id(worker: DirectWorker, topic: Topic) -> None:
     batch = a_batch(producer_id=7, producer_epoch=0, base_sequence=0, transactional=True)
     assert (await put_one(worker, batch)).error_code == ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
     assert await stored(worker, topic) == []
 
 
-async def test_no_other_client_can_use_the_producer_id_of_a_transactional_id(worker: DirectWorker) -> None:
+async def test_no_other_client_can_use_the_producer_id_of_a_transactional_id(
+    worker: DirectWorker, topic: Topic
+) -> None:
     """With a higher epoch, a plain batch would fence its producer in this partition."""
-    topic = await worker.topic()
     producer = await worker.engine.transactions.init_producer("billing", 60_000)
     batch = a_batch(producer_id=producer.id, producer_epoch=32_767, base_sequence=0)
     assert (await put_one(worker, batch)).error_code == ErrorCode.INVALID_TXN_STATE
@@ -301,9 +301,8 @@ async def test_log_append_time_is_written_into_the_batch_and_returned(worker: Di
 
 @pytest.mark.parametrize("codec", ["none", "gzip"])
 async def test_records_are_found_by_timestamp_if_the_client_did_not_set_the_maximum(
-    worker: DirectWorker, codec: str
+    worker: DirectWorker, topic: Topic, codec: str
 ) -> None:
-    topic = await worker.topic()
     for first_ms in (1_000, 2_000, 3_000):
         batch = with_max_timestamp(a_batch(b"a", b"b", codec=codec, timestamp=first_ms, step=500), -1)
         assert (await put_one(worker, batch)).error_code == 0
@@ -312,15 +311,13 @@ async def test_records_are_found_by_timestamp_if_the_client_did_not_set_the_maxi
     assert [read_header(each).max_timestamp for each in await stored(worker, topic)] == [1_500, 2_500, 3_500]
 
 
-async def test_timestamps_before_1970_are_stored(worker: DirectWorker) -> None:
-    topic = await worker.topic()
+async def test_timestamps_before_1970_are_stored(worker: DirectWorker, topic: Topic) -> None:
     assert (await put_one(worker, a_batch(b"eagle", timestamp=-14_182_940_000))).error_code == 0
     [batch] = await stored(worker, topic)
     assert [record.timestamp for record in iter_records(batch)] == [-14_182_940_000]
 
 
-async def test_the_topic_decides_the_timestamp_type(worker: DirectWorker) -> None:
-    topic = await worker.topic()
+async def test_the_topic_decides_the_timestamp_type(worker: DirectWorker, topic: Topic) -> None:
     assert (await put_one(worker, with_append_time(a_batch(b"a", timestamp=5), 9))).error_code == 0
     assert await stored(worker, topic) == [a_batch(b"a", timestamp=5)]
 
@@ -392,8 +389,7 @@ async def test_a_batch_that_is_too_large_after_recompression_does_not_affect_the
     assert [len(await stored(worker, topic, number)) for number in (0, 1)] == [0, 1]
 
 
-async def test_a_duplicate_batch_gets_its_first_offset(worker: DirectWorker) -> None:
-    topic = await worker.topic()
+async def test_a_duplicate_batch_gets_its_first_offset(worker: DirectWorker, topic: Topic) -> None:
     batches = [a_batch(b"v%d" % number, producer_id=7, producer_epoch=0, base_sequence=number) for number in range(5)]
     for number, batch in enumerate(batches):
         assert (await put_one(worker, batch)).base_offset == number
@@ -410,8 +406,7 @@ async def test_a_gap_in_the_sequence_is_out_of_order(worker: DirectWorker) -> No
     assert (result.error_code, result.base_offset) == (ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, -1)
 
 
-async def test_requests_sent_without_waiting_keep_their_order(worker: DirectWorker) -> None:
-    topic = await worker.topic()
+async def test_requests_sent_without_waiting_keep_their_order(worker: DirectWorker, topic: Topic) -> None:
     batches = [a_batch(b"v%d" % number, producer_id=7, producer_epoch=0, base_sequence=number) for number in range(20)]
     results = await asyncio.gather(*(put_one(worker, batch) for batch in batches))
     assert [each.base_offset for each in results] == list(range(20))

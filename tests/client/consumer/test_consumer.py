@@ -16,11 +16,10 @@ from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.reconciliation import LEAVE
 from redbroker.types import TopicPartition
 from tests.support.clusters import Cluster
+from tests.support.errors import raises_code
 from tests.support.reading import FIRST, append, orders, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_records_arrive_in_order_and_new_ones_end_the_wait(connection: Connection) -> None:
@@ -150,9 +149,8 @@ async def test_deleted_records_before_the_position_apply_auto_offset_reset(conne
     async with reader(connection, auto_offset_reset="none") as consumer:
         consumer.assign([FIRST])
         await consumer.seek(FIRST, 0)
-        with pytest.raises(KafkaError, match="auto_offset_reset is none") as raised:
+        with raises_code(ErrorCode.OFFSET_OUT_OF_RANGE, match="auto_offset_reset is none"):
             await consumer.getmany()
-        assert raised.value.code is ErrorCode.OFFSET_OUT_OF_RANGE
         await consumer.seek_to_beginning(FIRST)
         assert await values(consumer, 1) == [b"c"]
     async with reader(connection) as consumer:
@@ -179,9 +177,8 @@ async def test_a_record_that_cannot_be_decoded_raises_or_is_skipped(connection: 
     async with reader(connection, "orders", value_deserializer=int) as consumer:
         assert await values(consumer, 1) == [1]
         for _ in range(2):
-            with pytest.raises(KafkaError, match="orders:0:1") as raised:
+            with raises_code(ErrorCode.CORRUPT_MESSAGE, match="orders:0:1"):
                 await consumer.getmany()
-            assert raised.value.code is ErrorCode.CORRUPT_MESSAGE
         await consumer.seek(FIRST, 2)
         assert await values(consumer, 1) == [3]
     async with reader(connection, "orders", value_deserializer=int, undecodable="skip") as consumer:
@@ -340,9 +337,8 @@ async def test_a_poll_without_partitions_raises(connection: Connection) -> None:
         assert await values(consumer, 1) == [b"a"]
         nowhere = TopicPartition("nowhere", 0)
         consumer.assign([nowhere])
-        with pytest.raises(KafkaError, match=r"nowhere:0: its position was not found within .* \(100\)") as late:
+        with raises_code(ErrorCode.REQUEST_TIMED_OUT, match=r"nowhere:0: its position was not found within .* \(100\)"):
             await consumer.position(nowhere)
-        assert late.value.code is ErrorCode.REQUEST_TIMED_OUT
 
 
 @pytest.mark.parametrize("method", ["anext", "getmany"])

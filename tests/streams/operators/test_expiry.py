@@ -53,8 +53,7 @@ async def test_rows_expire(
 
 
 @pytest.mark.parametrize("size", [1, 3])
-async def test_a_stream_does_not_meet_expired_rows(size: int) -> None:
-    app = RedBroker(application_id="test")
+async def test_a_stream_does_not_meet_expired_rows(app: RedBroker, size: int) -> None:
     users = app.table("users", partitions=1, ttl=TEN)
     scores = app.stream("scores", partitions=1).group_by_key().reduce(max, ttl=TEN)
     both = users.join(scores.map(str), lambda user, score: f"{user} {score}", how="left")

@@ -31,8 +31,7 @@ def end(key: str, ctx: KeyContext) -> None:
 
 
 @pytest.mark.parametrize("together", [True, False])
-async def test_a_timer_runs_before_the_next_record(together: bool) -> None:
-    app = RedBroker(application_id="test")
+async def test_a_timer_runs_before_the_next_record(app: RedBroker, together: bool) -> None:
     numbers = app.stream("in", partitions=1)
     numbers.process(count, on_timer=end, store="counts").to("out")
     records = [("a", 1, time_ms) for time_ms in (100, 103, 109, 110, 111, 300)]
@@ -43,8 +42,7 @@ async def test_a_timer_runs_before_the_next_record(together: bool) -> None:
     assert found == [{"count": 3, "at": 110, "now": 110}, {"count": 2, "at": 120, "now": 120}]
 
 
-async def test_state_can_be_deleted_and_a_timer_cancelled() -> None:
-    app = RedBroker(application_id="test")
+async def test_state_can_be_deleted_and_a_timer_cancelled(app: RedBroker) -> None:
     app.stream("in", partitions=1).process(count, on_timer=end, store="counts").to("out")
     async with app.test() as t:
         await send_together(t, "in", [("a", 1, 100), ("a", 0, 101), ("b", 1, 102), ("a", 1, 200)])
@@ -52,8 +50,7 @@ async def test_state_can_be_deleted_and_a_timer_cancelled() -> None:
     assert found == [{"count": 1, "at": 112, "now": 112}]
 
 
-async def test_timers_go_on_with_the_clock_when_the_input_is_idle() -> None:
-    app = RedBroker(application_id="test")
+async def test_timers_go_on_with_the_clock_when_the_input_is_idle(app: RedBroker) -> None:
     numbers = app.stream("in", partitions=1)
     numbers.process(count, on_timer=end, store="counts", idle=timedelta(milliseconds=5)).to("out")
     async with app.test() as t:
@@ -66,8 +63,7 @@ async def test_timers_go_on_with_the_clock_when_the_input_is_idle() -> None:
         ]
 
 
-async def test_timers_wait_for_records_without_idle() -> None:
-    app = RedBroker(application_id="test")
+async def test_timers_wait_for_records_without_idle(app: RedBroker) -> None:
     app.stream("in", partitions=1).process(count, on_timer=end, store="counts").to("out")
     async with app.test() as t:
         await send_together(t, "in", [("a", 1, 100)])
@@ -89,13 +85,12 @@ def remember(value: int, ctx: KeyContext) -> None:
         ctx.cancel_timer()
 
 
-async def test_timers_by_the_clock_need_no_records() -> None:
+async def test_timers_by_the_clock_need_no_records(app: RedBroker) -> None:
     def report(key: str, ctx: KeyContext) -> None:
         ctx.forward([ctx.timestamp_ms, ctx.clock_ms, ctx.now_ms])
         if ctx.timestamp_ms == start_ms + HOUR_MS:
             ctx.set_timer(ctx.timestamp_ms + 1, clock=True)
 
-    app = RedBroker(application_id="test")
     app.stream("in", partitions=1).process(remember, on_timer=report).to("out")
     async with app.test() as t:
         start_ms = t.clock.now_ms()
@@ -110,8 +105,7 @@ async def test_timers_by_the_clock_need_no_records() -> None:
     ]  # fmt: skip
 
 
-async def test_a_key_has_one_timer_of_both_kinds() -> None:
-    app = RedBroker(application_id="test")
+async def test_a_key_has_one_timer_of_both_kinds(app: RedBroker) -> None:
     numbers = app.stream("in", partitions=1)
     numbers.process(remember, on_timer=lambda key, ctx: ctx.forward([key, ctx.timestamp_ms])).to("out")
     async with app.test() as t:
@@ -122,8 +116,7 @@ async def test_a_key_has_one_timer_of_both_kinds() -> None:
         assert await t.sent("out") == [b'["b",113]', b'["a",%d]' % due_ms]
 
 
-async def test_the_stream_time_does_not_go_on_with_a_timer_by_the_clock() -> None:
-    app = RedBroker(application_id="test")
+async def test_the_stream_time_does_not_go_on_with_a_timer_by_the_clock(app: RedBroker) -> None:
     numbers = app.stream("in", partitions=1)
     numbers.process(remember, on_timer=lambda key, ctx: ctx.forward(ctx.now_ms), idle=timedelta(hours=3)).to("out")
     async with app.test() as t:
@@ -153,8 +146,7 @@ async def test_a_timer_by_the_clock_is_called_by_the_next_process(valkey: Server
 
 
 @pytest.mark.parametrize("together", [True, False])
-async def test_a_late_record_opens_no_closed_window_with_its_timer(together: bool) -> None:
-    app = RedBroker(application_id="test")
+async def test_a_late_record_opens_no_closed_window_with_its_timer(app: RedBroker, together: bool) -> None:
     counted = app.stream("in", partitions=1).process(count, on_timer=end)
     counted.to("timers")
     counted.group_by_key().windowed_by(tumbling(timedelta(milliseconds=10)), late="late").count().to("out")
@@ -168,8 +160,7 @@ async def test_a_late_record_opens_no_closed_window_with_its_timer(together: boo
         assert await t.sent("out") == [b"1", b"1", b"1"]
 
 
-async def test_many_records_with_one_timer_each_are_one_batch() -> None:
-    app = RedBroker(application_id="test")
+async def test_many_records_with_one_timer_each_are_one_batch(app: RedBroker) -> None:
     app.stream("in", partitions=1).process(count, on_timer=end).to("out")
     async with app.test() as t:
         await send_together(t, "in", [("a", 1, 1)] * 100)

@@ -21,8 +21,7 @@ class Number:
     n: int
 
 
-async def test_each_record_goes_to_its_topic() -> None:
-    app = RedBroker(application_id="test")
+async def test_each_record_goes_to_its_topic(app: RedBroker) -> None:
     app.topic("gold", key=str, value=int, partitions=3)
     numbers = app.stream("in", partitions=1)
     numbers.to(lambda key, number: "gold" if number > 2 else f"level-{number}")
@@ -38,8 +37,7 @@ async def test_each_record_goes_to_its_topic() -> None:
     assert '["[a topic for each record]"]' in app.topology.describe().mermaid()
 
 
-async def test_a_table_sends_its_changes() -> None:
-    app = RedBroker(application_id="test")
+async def test_a_table_sends_its_changes(app: RedBroker) -> None:
     counts = app.stream("in", partitions=1).group_by_key().count()
     counts.to(str)
     async with app.test() as t:
@@ -78,9 +76,8 @@ async def test_a_deleted_topic_is_created_again(valkey: Server) -> None:
             await app.connection.engine.topics.delete("out-1")
 
 
-async def test_a_topic_is_encoded_as_declared_before() -> None:
+async def test_a_topic_is_encoded_as_declared_before(app: RedBroker) -> None:
     """A later declaration does not change what the sink accepts."""
-    app = RedBroker(application_id="test")
     app.stream("in", partitions=1).map(lambda value: {"n": value}).to("out")
     app.topic("out", key=str, value=Number, partitions=1)
     async with app.test() as t:

@@ -67,8 +67,7 @@ async def test_topics_with_other_numbers_of_partitions_are_refused() -> None:
         await an_app(partitions=3).test().__aenter__()
 
 
-async def test_a_repartitioned_stream_gets_as_many_partitions_as_the_topic_that_it_joins() -> None:
-    app = RedBroker(application_id="test")
+async def test_a_repartitioned_stream_gets_as_many_partitions_as_the_topic_that_it_joins(app: RedBroker) -> None:
     app.topic("out", key=str, value=str)
     left, right = app.stream("left", partitions=2), app.stream("right", partitions=3)
     left.join(right.repartition(), lambda one, other: one + other, within=SECOND).to("out")
@@ -89,8 +88,7 @@ async def test_a_repartitioned_stream_gets_as_many_partitions_as_the_topic_that_
         ({"within": SECOND, "on": str}, "a join with a stream has no on="),
     ],
 )
-async def test_wrong_arguments_are_refused(arguments: Any, problem: str) -> None:
-    app = RedBroker(application_id="test")
+async def test_wrong_arguments_are_refused(app: RedBroker, arguments: Any, problem: str) -> None:
     with pytest.raises(KafkaError, match=problem):
         app.stream("left").join(app.stream("right"), lambda one, other: one, **arguments)
 
@@ -109,8 +107,7 @@ async def test_records_find_partners_and_come_out_alone_after_a_restart(valkey: 
     assert not valkey.command("KEYS", "*:store:join-1-left:1000")
 
 
-async def test_the_last_records_come_out_alone_if_no_others_follow() -> None:
-    app = RedBroker(application_id="test")
+async def test_the_last_records_come_out_alone_if_no_others_follow(app: RedBroker) -> None:
     left, right = (app.stream(name, partitions=1) for name in ("left", "right"))
     left.join(right, lambda one, other: [one, other], how="left", within=SECOND, idle=30 * SECOND).to("out")
     async with app.test() as t:
