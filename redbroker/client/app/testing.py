@@ -14,7 +14,6 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import replace
 from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol
@@ -30,14 +29,10 @@ from redbroker.engine.memory.storage import MemoryAnnouncements, MemoryStorage
 from redbroker.engine.shares.delayed import APPENDED
 from redbroker.errors import KafkaError
 from redbroker.timeouts import timeout
-from redbroker.types import TopicPartition
 from redbroker.wire.records import iter_records, read_header
 
 if TYPE_CHECKING:
-    from redbroker.client.app.processor import Counts
-    from redbroker.client.app.queues.runner import QueueRunner
-    from redbroker.client.app.runner import SubscriptionRunner
-    from redbroker.client.app.streams import StreamRunner
+    from redbroker.client.app.runners import Runner
     from redbroker.client.app.subscription import DeclaredTopic
     from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.memory.server import MemoryServer
@@ -61,10 +56,9 @@ class AppUnderTest(Protocol):
     clock: Clock
     under_test: bool
     failure: BaseException | None
-    running: list[SubscriptionRunner]
-    working: list[QueueRunner]
-    streams: StreamRunner | None
 
+    @property
+    def runners(self) -> list[Runner]: ...
     @property
     def topics(self) -> Mapping[str, DeclaredTopic]: ...
     async def __aenter__(self) -> AppUnderTest: ...
@@ -137,8 +131,8 @@ class AppTest:
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(restore)
             await stack.enter_async_context(app)
-            for processor in [each.processor for each in app.running] + [each.processor for each in app.working]:
-                processor.failures = self.failures
+            for runner in app.runners:
+                runner.report_failures(self.failures)
             self._stack = stack.pop_all()
         await self.settle()
         return self
@@ -224,7 +218,7 @@ class AppTest:
             for number in range(topic.partitions):
                 key = self.engine.log.partitions.get(topic, number).keys.delayed
                 found += map(int, self._server.command("ZRANGEBYSCORE", key, *later)[1:])
-        found += [await each.next_due_ms() for each in self._app.working]
+        found += [await each.next_due_ms() for each in self._app.runners]
         return min((each for each in found if each is not None and each > self.clock.now_ms()), default=None)
 
     def _move_clock(self, now_ms: int) -> None:
@@ -249,46 +243,24 @@ class AppTest:
 
         One of them may send records to another that was checked before. Then the check does not count.
         """
-        streams, before = self._app.streams, self._server.appended
-        return (
-            (streams is None or await streams.is_settled())
-            and await self._all_submitted()
-            and all([await each.is_settled() for each in self._app.working])
-            and not any(
-                each.executor.in_flight or (each.outbox is not None and each.outbox.nbytes)
-                for each in self._app.running
-            )
-            and before == self._server.appended
-        )
+        before = self._server.appended
+        return await self._all(lambda each: each.is_settled()) and before == self._server.appended
 
     async def _all_submitted(self) -> bool:
-        """Whether each subscription has submitted all records that are due to its executor, and queues their jobs.
+        """Whether all handlers that are due have begun, or wait for others."""
+        return await self._all(lambda each: each.has_started_all())
 
-        The check awaits, so it counts only if no record was submitted or finished meanwhile.
-        """
+    async def _all(self, check: Callable[[Runner], Awaitable[bool]]) -> bool:
+        """Whether all runners pass. The check awaits, so it counts only if no record has begun or ended meanwhile."""
         before = self._activity()
-        if not all([await each.has_started_all() for each in self._app.working]):
-            return False
-        for each in self._app.running:
-            for name in each.subscription.topics:
-                topic = self.engine.topics.get(name)
-                assert topic is not None
-                partitions = {TopicPartition(name, number) for number in range(topic.partitions)} - set(each.postponed)
-                if not partitions <= each.consumer.assignment():
-                    return False
-                for partition, end in (await each.consumer.end_offsets(*partitions)).items() if partitions else ():
-                    if end > await each.consumer.position(partition):
-                        return False
-        return before == self._activity() and not any(each.commits.starting for each in self._app.running)
+        return all([await check(each) for each in self._app.runners]) and before == self._activity()
 
-    def _activity(self) -> list[tuple[Counts, int]]:
-        """Counters that change with every record submitted or finished. Raises what stopped the app."""
-        for each in self._app.running:
-            if each.executor.failure is not None:
-                raise each.executor.failure
+    def _activity(self) -> list[object]:
+        """See `Runner.activity`. Raises what stopped the app."""
+        activity = [each.activity() for each in self._app.runners]
         if self._app.failure is not None:
             raise self._app.failure
-        return [(replace(each.counts), each.executor.in_flight) for each in self._app.running]
+        return activity
 
     async def _partition(self, topic: Topic, number: int) -> list[ConsumerRecord]:
         [bounds] = await self.engine.log.bounds([(topic, number)])
