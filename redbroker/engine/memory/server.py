@@ -20,6 +20,7 @@ import contextlib
 import re
 import struct
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any
 
 import fakeredis
@@ -89,7 +90,7 @@ class MemoryServer:
         """Run a script."""
         lua = self._lua
         if script.sha not in self._compiled:
-            self._compiled[script.sha] = lua.compile(b"local KEYS, ARGV = ... " + script.source)
+            self._compiled[script.sha] = lua.compile(_bytecode(script.source))
         return _reply(self._compiled[script.sha](lua.table(*keys), lua.table(*map(_as_bytes, args))))
 
     def _command(self, *words: bytes) -> Any:
@@ -147,6 +148,13 @@ class MemoryServer:
         if isinstance(value, str):
             return value.encode()
         return null if value is None else value
+
+
+@cache
+def _bytecode(source: bytes) -> Any:
+    """A script as a function of its keys and arguments. It is compiled once for all tests."""
+    lua = lua51.LuaRuntime(encoding=None)
+    return lua.eval("string.dump")(lua.compile(b"local KEYS, ARGV = ... " + source))
 
 
 def _as_bytes(word: Argument) -> bytes:
