@@ -131,6 +131,8 @@ class RepeatedFetch:
         end = self._nbytes - len(tail)
         if len(frame) != self._nbytes or frame[PEEK.size : at] != head or frame[end:] != tail:
             return []
+        if peek(frame)[:2] != (FETCH.key, self._request.version):
+            return []
         asked = []
         for begin in range(at, end, size):
             each = frame[begin : begin + size]

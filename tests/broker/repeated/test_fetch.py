@@ -222,6 +222,20 @@ async def test_the_audit_log_contains_every_request(server: Server) -> None:
     consumer.close()
 
 
+async def test_the_same_bytes_in_another_version_are_no_repetition(server: Server) -> None:
+    consumer, answer = await following(server, version=13)
+    await append(server.engine)
+    await answer
+    before, consumer.version = waits(server), 14
+    answer = asyncio.create_task(consumer.fetch(3))
+    [connection] = server.connections
+    await until(lambda: connection._open)
+    assert waits(server) == before
+    await append(server.engine)
+    await answer
+    consumer.close()
+
+
 async def test_a_large_request_is_not_remembered(server: Server) -> None:
     for rack_bytes, remembered in ((100, True), (1_000_000, False)):
         consumer = Consumer(server, max_wait_ms=1, rack_id="r" * rack_bytes)
