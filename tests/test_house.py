@@ -5,12 +5,9 @@ from __future__ import annotations
 import ast
 import importlib.util
 import re
-from functools import cache
+from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
-from typing import NamedTuple
-
-import pytest
 
 from redbroker.config import WORKERS_ONLY, Settings
 from redbroker.engine import keys
@@ -31,59 +28,51 @@ def ids(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
-class Facts(NamedTuple):
-    """What the rules need of a module. Syntax trees of all modules would need much memory."""
+def for_each(paths: list[Path]) -> Callable[[Callable[[Path], None]], Callable[[], None]]:
+    """Make one test of a rule for a file. It names all files that break the rule."""
 
-    docstring: str
-    undocumented: list[str]  # public classes
-    imported: set[str]  # top-level packages
+    def decorate(rule: Callable[[Path], None]) -> Callable[[], None]:
+        def test() -> None:
+            broken = []
+            for path in paths:
+                try:
+                    rule(path)
+                except Exception as error:
+                    broken.append(f"{ids(path)}: {type(error).__name__}: {error}")
+            assert paths
+            assert not broken, "\n" + "\n".join(broken)
+
+        return test
+
+    return decorate
 
 
-@cache
-def facts(path: Path) -> Facts:
+def parsed(path: Path) -> ast.Module:
     try:
-        module = ast.parse(path.read_text(), str(path))
+        return ast.parse(path.read_text(), str(path))
     except SystemError:  # Python 3.11 counts the depth of recursion wrongly if another thread runs meanwhile
-        module = ast.parse(path.read_text(), str(path))
-    classes = [node for node in module.body if isinstance(node, ast.ClassDef) and not node.name.startswith("_")]
-    undocumented = [node.name for node in classes if not ast.get_docstring(node)]
-    return Facts(ast.get_docstring(module) or "", undocumented, imported(module))
+        return ast.parse(path.read_text(), str(path))
 
 
 # --- Python ---------------------------------------------------------------------------------------------------
 
 
-def test_every_module_has_a_docstring() -> None:
-    missing = [ids(path) for path in MODULES if len(facts(path).docstring) < 10]
-    assert not missing
+@for_each(MODULES)
+def test_every_module_has_a_docstring(path: Path) -> None:
+    assert re.match(r'(#.*\n|\n)*r?"""\s*(?!""")\S((?!""").){9}', path.read_text())
 
 
-def test_every_public_class_has_a_docstring() -> None:
-    missing = [
-        f"{ids(path)}: {name}" for path in MODULES if "tests" not in path.parts for name in facts(path).undocumented
-    ]
-    assert not missing
+@for_each([path for path in MODULES if "tests" not in path.relative_to(ROOT).parts])
+def test_every_public_class_has_a_docstring(path: Path) -> None:
+    classes = [node for node in parsed(path).body if isinstance(node, ast.ClassDef) and not node.name.startswith("_")]
+    assert not [node.name for node in classes if not ast.get_docstring(node)]
 
 
-def test_only_one_package_imports_redis_libraries() -> None:
-    allowed = (ROOT / "redbroker" / "engine" / "redis", ROOT / "tests", ROOT / "bench")
-    wrong = [
-        ids(path)
-        for path in MODULES
-        if facts(path).imported & REDIS and not any(each in path.parents for each in allowed)
-    ]
-    assert not wrong
-
-
-def imported(module: ast.Module) -> set[str]:
-    """The top-level packages that a module imports."""
-    names = set()
-    for node in ast.walk(module):
-        if isinstance(node, ast.Import):
-            names |= {name.name.split(".")[0] for name in node.names}
-        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            names.add(node.module.split(".")[0])
-    return names
+@for_each(MODULES)
+def test_only_one_package_imports_redis_libraries(path: Path) -> None:
+    """ruff allows only one package in an `import` statement."""
+    if not {ROOT / "redbroker" / "engine" / "redis", ROOT / "tests", ROOT / "bench"} & set(path.parents):
+        assert not REDIS & set(re.findall(r"^ *(?:import|from(?= \S+ import )) (\w+)", path.read_text(), re.M))
 
 
 PLAIN_WORDS = {
@@ -151,7 +140,7 @@ def test_every_setting_is_used() -> None:
     code = "\n".join(
         path.read_text()
         for path in MODULES
-        if "tests" not in path.parts
+        if ROOT / "tests" not in path.parents
         and path.name not in ("config.py", "cluster_rules.py", "inner_limits.py", "tables.py")
     )
     assert not Settings.model_fields.keys() - set(re.findall(r"\w+", code))
@@ -179,7 +168,7 @@ def functions(path: Path) -> set[str]:
     return set(re.findall(r"^local function (\w+)", path.read_text(), re.M))
 
 
-@pytest.mark.parametrize("path", SCRIPTS, ids=ids)
+@for_each(SCRIPTS)
 def test_a_script_begins_with_its_contract(path: Path) -> None:
     """What it does in one sentence, then the labels in their order, then names only."""
     comment = path.read_text().partition("\n\n")[0]
@@ -191,7 +180,7 @@ def test_a_script_begins_with_its_contract(path: Path) -> None:
     assert all(re.fullmatch(r"[a-z_]+(\.\.\.)?", name) for name in contract(path)["RETURNS"])
 
 
-@pytest.mark.parametrize("path", SCRIPTS, ids=ids)
+@for_each(SCRIPTS)
 def test_a_script_uses_every_key_and_argument(path: Path) -> None:
     words, text = contract(path), body(path)
     names = (
@@ -200,28 +189,28 @@ def test_a_script_uses_every_key_and_argument(path: Path) -> None:
     assert not [name for name in [*names, *["REST"] * ("REST" in words)] if not re.search(rf"\b{name}\b", text)]
 
 
-@pytest.mark.parametrize("path", SCRIPTS, ids=ids)
+@for_each(SCRIPTS)
 def test_a_script_declares_the_errors_that_it_returns(path: Path) -> None:
     rejected = set(re.findall(r"reject\(\s*'(\w+)'", "".join(map(body, [path, *libraries(path)]))))
     assert set(contract(path).get("ERRORS", [])) == rejected
     assert rejected <= set(ErrorCode.__members__)
 
 
-@pytest.mark.parametrize("path", LUA_FILES, ids=ids)
+@for_each(LUA_FILES)
 def test_a_lua_file_declares_the_libraries_that_it_uses(path: Path) -> None:
     called = set(re.findall(r"\b(\w+)\(", body(path))) - functions(path)
     used = {library.stem for library in (LUA / "lib").glob("*.lua") if functions(library) & called}
     assert set(contract(path).get("USES", [])) == used
 
 
-@pytest.mark.parametrize("path", LUA_FILES, ids=ids)
+@for_each(LUA_FILES)
 def test_lua_is_readable(path: Path) -> None:
     """A list with more than two values is unpacked into names; `REST` is where the repeated arguments begin."""
     assert max(map(len, path.read_text().splitlines())) <= 120
     assert not re.search(r"\[[3-9]\]|\[\d\d|ARGV\[\d|= \d+, #ARGV", body(path))
 
 
-@pytest.mark.parametrize("path", LUA_FILES, ids=ids)
+@for_each(LUA_FILES)
 def test_keys_py_describes_every_field(path: Path) -> None:
     hashes = "|".join(["state", "head", "janitor", "versions", "replicas"])
     calls = re.findall(rf"call\('H[A-Z]+', (?:{hashes}), ([^()]*)", body(path))
@@ -229,7 +218,7 @@ def test_keys_py_describes_every_field(path: Path) -> None:
     assert not [field for field in fields if not re.search(rf"\b{field}\b", keys.__doc__ or "")]
 
 
-@pytest.mark.parametrize("path", LUA_FILES, ids=ids)
+@for_each(LUA_FILES)
 def test_lua_stays_with_what_every_server_runs_alike(path: Path) -> None:
     assert not re.search(r"\b(cmsgpack|bit|redis\.sha1hex|redis\.set_repl|server)\.", body(path))
     assert "tostring(" not in body(path), "tostring loses digits from 10^14 on: string.format('%.0f')"
@@ -254,7 +243,7 @@ def test_generated_documents_are_up_to_date() -> None:
 DOCUMENTS = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 
-@pytest.mark.parametrize("path", DOCUMENTS, ids=ids)
+@for_each(DOCUMENTS)
 def test_every_link_in_a_document_has_a_target(path: Path) -> None:
     links = re.findall(r"\]\((?!https?:)([^)#\s]*)#?([^)\s]*)\)", path.read_text())
     assert not [link for link, _ in links if not (path.parent / link).exists()]
@@ -292,7 +281,7 @@ def test_every_page_and_picture_is_linked() -> None:
     assert not [ids(path) for path in files if not {path, path.parent} & linked]
 
 
-@pytest.mark.parametrize("path", DOCUMENTS, ids=ids)
+@for_each(DOCUMENTS)
 def test_every_path_in_a_document_exists(path: Path) -> None:
     named = re.findall(r"`((?:redbroker|workers|tests|bench|examples|docs)/[\w./-]+)`", path.read_text())
     assert not [name for name in named if not (ROOT / name).exists()]
@@ -311,7 +300,7 @@ def test_no_example_has_a_password_in_a_command_line() -> None:
     assert not [(path, line) for path, line in lines if PASSWORD_IN_COMMAND.search(line)]
 
 
-@pytest.mark.parametrize("path", DOCUMENTS, ids=ids)
+@for_each(DOCUMENTS)
 def test_every_command_in_a_document_exists(path: Path) -> None:
     from redbroker.cli.application import COMMANDS
 
