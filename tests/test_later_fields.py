@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import pytest
@@ -17,7 +16,7 @@ from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.share_group import ShareHeartbeat
 from tests.engine.shares.members import Member as ShareMember
 from tests.support.later_version import lost_in, update
-from tests.support.members import Member
+from tests.support.members import Member, enter_together
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import a_batch
@@ -44,7 +43,7 @@ class Usage:
         """Create groups, a transaction, a schedule and a queue."""
         engine = self.engine
         self.orders, self.jobs = await engine.topics.create("orders", 2), await engine.topics.create("jobs", 1)
-        await asyncio.gather(*(each.enter() for each in self.classic))
+        await enter_together(*self.classic)
         for name in ("a", "b"):
             await engine.groups.handle("consumer", ConsumerHeartbeat(name, 0, topics=("orders",), owned=NONE))
             await engine.groups.handle("share", ShareHeartbeat(name, 0, topics=("jobs",)))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Iterable
 from typing import Any
 
 from redbroker.engine.groups.groups import Groups
-from redbroker.errors import ErrorCode
+from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.classic_group import JoinGroup, JoinGroupResponse, SyncGroup, SyncGroupResponse
 from redbroker.types import TopicPartition
 from redbroker.wire.consumer_protocol import SUBSCRIPTION, write_assignment
@@ -32,8 +34,8 @@ class Member:
         topics: Iterable[str] = ("orders",),
         partitions: int = 8,
         instance_id: str | None = None,
-        session_timeout_ms: int = 10_000,
-        rebalance_timeout_ms: int = 10_000,
+        session_timeout_ms: int = 60_000,
+        rebalance_timeout_ms: int = 60_000,
     ) -> None:
         self.groups, self.group, self.label, self.instance_id = groups, group, label, instance_id
         self.topics, self.partitions = tuple(topics), partitions
@@ -41,6 +43,7 @@ class Member:
         self.member_id, self.generation = "", -1
         self.assignment = b""
         self.asked = 0
+        self.active_s = time.monotonic()  # its session has begun at this time, or later
 
     def join_event(self, **changes: Any) -> JoinGroup:
         """Its JoinGroup."""
@@ -86,19 +89,46 @@ class Member:
         return synced
 
     async def enter(self) -> SyncGroupResponse:
-        """Join and sync until no other rebalance begins."""
+        """Join and sync until no other rebalance begins.
+
+        On a busy machine, a short session can end meanwhile. Only then the member joins as a new one, as clients do.
+        """
         while True:
-            joined = await self.join()
-            assert joined.error is ErrorCode.NONE, joined
+            began_s = time.monotonic()
             try:
+                joined = await self.join()
+                if joined.error is not ErrorCode.NONE:
+                    raise KafkaError(joined.error)
+                self.active_s = began_s
                 return await self.sync(joined)
-            except Exception as error:
-                if getattr(error, "code", None) not in REJOIN:
+            except KafkaError as error:
+                expired = time.monotonic() - self.active_s > self.session_timeout_ms / 1000
+                if expired and error.code is ErrorCode.UNKNOWN_MEMBER_ID:
+                    self.member_id, self.active_s = "", time.monotonic()
+                elif self.active_s != began_s or error.code not in REJOIN:  # only SyncGroup may report these
                     raise
 
     async def heartbeat(self) -> bool:
         """Heartbeat."""
         return await self.groups.heartbeat(self.group, self.member_id, self.generation, self.instance_id)
+
+
+async def enter_together(*members: Member) -> None:
+    """Return when these members have one generation.
+
+    On a busy machine, one may miss the first rebalance. The others then join again, or the group would remove them.
+    """
+
+    async def stay(member: Member) -> None:
+        await member.enter()
+        while any(each.generation != member.generation for each in members):
+            await asyncio.sleep(0.05)
+            try:
+                await member.heartbeat()
+            except KafkaError:
+                await member.enter()
+
+    await asyncio.gather(*map(stay, members))
 
 
 REJOIN = {ErrorCode.REBALANCE_IN_PROGRESS, ErrorCode.ILLEGAL_GENERATION}

@@ -42,7 +42,7 @@ class Membership:
             protocols=[
                 join_group.API.request.struct("protocols")(name=name, metadata=self.metadata) for name in self.protocols
             ],
-            **{"session_timeout_ms": 10_000, "rebalance_timeout_ms": 10_000, **self.fields},
+            **{"session_timeout_ms": 60_000, "rebalance_timeout_ms": 60_000, **self.fields},
         )  # fmt: skip
 
     async def send_join(self) -> Any:
@@ -111,7 +111,7 @@ class Membership:
         )  # fmt: skip
         return ErrorCode(response.error_code)
 
-    async def receives(self, error: ErrorCode, within_s: float = 2) -> None:
+    async def receives(self, error: ErrorCode, within_s: float = 20) -> None:
         """Send heartbeats until the response contains this error."""
         async with asyncio.timeout(within_s):
             while await self.beat() != error:  # noqa: ASYNC110 - only a heartbeat returns it

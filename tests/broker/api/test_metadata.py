@@ -266,7 +266,9 @@ async def test_kept_topics_are_always_those_that_would_be_encoded_now(
         for version in VERSIONS:
             for operations in [{}, {"include_topic_authorized_operations": True}] if version >= 8 else [{}]:
                 fields = {"topics": None if version else [], **operations}
-                kept, fresh = [await encoded(each, version, **fields) for each in (workers[0], new)]
+                live = None
+                while live != (live := engine.workers.live()):  # on a busy machine, a worker can expire meanwhile
+                    kept, fresh = [await encoded(each, version, **fields) for each in (workers[0], new)]
                 assert kept == fresh, (name, version)
                 response = response_of(API, version, kept[8:])
                 assert len(response.topics) == 3

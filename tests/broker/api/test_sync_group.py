@@ -15,10 +15,11 @@ from tests.support.worker import DirectWorker
 
 async def two_that_joined(workers: list[DirectWorker]) -> tuple[Membership, Membership]:
     """Return the leader and another member of a group that waits for its assignment."""
-    members = [Membership(worker, "group") for worker in workers]
-    await asyncio.gather(*(each.join() for each in members))
-    first, second = members
-    return (first, second) if first.join_response.leader == first.id else (second, first)
+    leader, follower = await joined(workers[0]), Membership(workers[1], "group")
+    joining = asyncio.create_task(follower.join())
+    await leader.receives(ErrorCode.REBALANCE_IN_PROGRESS)
+    await asyncio.gather(leader.join(), joining)
+    return leader, follower
 
 
 async def test_a_member_waits_for_the_assignment_of_a_leader_at_another_worker(workers: list[DirectWorker]) -> None:

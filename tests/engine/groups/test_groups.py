@@ -15,6 +15,7 @@ import pytest
 
 from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.engine.groups.groups import RECHECK_S
 from redbroker.engine.groups.maintenance import Maintenance
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.transactions.members import abort_of_members
@@ -28,7 +29,7 @@ from redbroker.machines.share_group import ShareHeartbeat
 from tests.support.engines import engine_on
 from tests.support.errors import error_of
 from tests.support.failures import configured
-from tests.support.members import Member
+from tests.support.members import Member, enter_together
 from tests.support.servers import Server
 from tests.support.signs import still_waits, until_called
 from tests.support.waiting import until
@@ -83,7 +84,7 @@ async def test_one_member_gets_its_assignment_in_less_than_a_second(valkey: Serv
 async def test_members_of_two_workers_share_one_generation(valkey: Server) -> None:
     async with opened(valkey) as one, opened(valkey) as two:
         members = [Member((one, two)[n % 2].groups, "g", f"m{n}") for n in range(6)]
-        await asyncio.gather(*(member.enter() for member in members))
+        await enter_together(*members)
         assert len({member.generation for member in members}) == 1
         assert sorted(assignment(valkey)) == [f"orders:{n}" for n in range(8)]
         group = await one.groups.get("g")
@@ -95,16 +96,8 @@ async def test_members_of_two_workers_share_one_generation(valkey: Server) -> No
 async def test_two_hundred_members_can_join_at_once(valkey: Server) -> None:
     """On a busy machine, some members miss the first rebalance. `make bench` measures the time."""
     async with opened(valkey, group_initial_rebalance_delay_ms=200) as one, opened(valkey) as two:
-        options = {"partitions": 400, "session_timeout_ms": 60_000}  # they send no heartbeats meanwhile
-        members = [Member((one, two)[n % 2].groups, "g", f"m{n}", **options) for n in range(200)]
-        late = members
-        for _ in range(5):
-            await asyncio.gather(*(member.enter() for member in late))
-            newest = max(member.generation for member in members)
-            late = [member for member in members if member.generation < newest]
-            if not late:
-                break
-        assert not late
+        members = [Member((one, two)[n % 2].groups, "g", f"m{n}", partitions=400) for n in range(200)]
+        await enter_together(*members)
         assert len({member.assignment for member in members}) == 200
 
 
@@ -132,15 +125,17 @@ async def state_is(engine: Engine, state: str, group: str = "g") -> bool:
 async def test_a_delayed_request_is_woken_by_another_worker(valkey: Server) -> None:
     async with opened(valkey) as one, opened(valkey) as two:
         leader, follower = Member(one.groups, "g", "a"), Member(two.groups, "g", "b")
-        leading, following = await asyncio.gather(leader.join(), follower.join())
-        if leading.leader != leader.member_id:
-            leader, follower, leading, following = follower, leader, following, leading
+        await leader.enter()
+        joining = asyncio.create_task(follower.join())
+        await until_state(valkey, "PreparingRebalance")
+        leading, following = await asyncio.gather(leader.join(), joining)
+        assert leading.leader == leader.member_id
         waiting = asyncio.create_task(follower.sync(following))
         assert await still_waits(waiting, follower.groups._announcements)
         began_s = time.monotonic()
         await leader.sync(leading)
         await waiting
-        assert time.monotonic() - began_s < 0.05
+        assert time.monotonic() - began_s < RECHECK_S / 2
 
 
 async def test_a_cancelled_join_does_not_block_the_group(engine: Engine) -> None:
@@ -197,7 +192,7 @@ async def test_a_heartbeat_has_the_same_result_as_in_the_state_machine(engine: E
 
 async def test_the_partitions_of_an_expired_member_move(engine: Engine, valkey: Server) -> None:
     lively, silent = (Member(engine.groups, "g", label, session_timeout_ms=300) for label in ("lively", "silent"))
-    await asyncio.gather(lively.enter(), silent.enter())
+    await enter_together(lively, silent)
 
     async def moved() -> bool:
         try:
@@ -257,7 +252,7 @@ async def test_another_worker_continues_with_the_same_generation_and_assignment(
         async with opened(valkey) as one:
             await one.workers.register("h", 1)
             members = [Member(one.groups, "g", f"m{n}", session_timeout_ms=1_000) for n in range(3)]
-            await asyncio.gather(*(member.enter() for member in members))
+            await enter_together(*members)
             owners, generation = assignment(valkey), members[0].generation
             one.workers._own = None  # as if it had crashed
         for member in members:
@@ -302,7 +297,7 @@ async def test_members_stay_if_redis_is_down_for_longer_than_their_sessions() ->
         async with opened(server, storage_retry_ms=50) as engine:
             await engine.workers.register("h", 1)
             members = [Member(engine.groups, "g", f"m{n}", session_timeout_ms=600) for n in range(3)]
-            await asyncio.gather(*(member.enter() for member in members))
+            await enter_together(*members)
             server.kill()
             assert await error_of(members[0].heartbeat()) is ErrorCode.COORDINATOR_NOT_AVAILABLE
             await asyncio.sleep(0.8)
@@ -383,7 +378,7 @@ async def test_a_pause_during_a_rebalance_removes_no_member(paused: str) -> None
             await engine.workers.register("h", 1)
             timeouts = {"session_timeout_ms": 1_500, "rebalance_timeout_ms": 700}
             first, second = (Member(engine.groups, "g", name, **timeouts) for name in ("a", "b"))
-            await asyncio.gather(first.enter(), second.enter())
+            await enter_together(first, second)
             third = Member(engine.groups, "g", "c", **timeouts)
             entering = [asyncio.create_task(third.enter())]
             await until_state(server, "PreparingRebalance")
@@ -418,7 +413,7 @@ async def test_generations_do_not_repeat_after_a_group_was_lost(member: Member, 
 async def test_the_assignment_is_empty_after_members_left_during_a_rebalance_at_another_worker(valkey: Server) -> None:
     async with opened(valkey) as one, opened(valkey) as two:
         first, second = (Member(one.groups, "g", name) for name in ("a", "b"))
-        await asyncio.gather(first.enter(), second.enter())
+        await enter_together(first, second)
         third = Member(one.groups, "g", "c")
         entering = asyncio.create_task(third.enter())
         await until_state(valkey, "PreparingRebalance")
@@ -533,7 +528,7 @@ async def test_a_cluster_stores_groups_on_every_master(cluster: Any) -> None:
 async def test_groups_work_with_redis_7(redis7: Server) -> None:
     async with opened(redis7) as engine:
         members = [Member(engine.groups, "g", f"m{n}") for n in range(3)]
-        await asyncio.gather(*(member.enter() for member in members))
+        await enter_together(*members)
         assert all([await member.heartbeat() for member in members])
 
 
