@@ -26,7 +26,7 @@ def either_engine(
     """For a fixture with `params=["memory", "valkey"]`. `now_ms` is the clock of the engine in memory."""
     if request.param == "memory":
         return Engine.in_memory(Settings(**settings), now_ms)
-    return engine_on(request.getfixturevalue("valkey"), **settings)
+    return engine_on(request.getfixturevalue(request.param), **settings)
 
 
 async def read_partition(engine: Engine, topic: Topic, partition: int = 0, *, committed: bool = False) -> ReadResult:

@@ -14,11 +14,12 @@ from redbroker.engine.shares.reader import Delivery, ShareReader, ShareRules
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits, SharePartition
 from redbroker.errors import KafkaError
 from redbroker.wire.records import iter_records
+from tests.support.waiting import until
 
 GROUP = "workers"
-SETTINGS: dict[str, Any] = {
-    "group_share_auto_offset_reset": "earliest", "group_share_record_lock_duration_ms": 1_000,
-}  # fmt: skip
+SETTINGS: dict[str, Any] = {"group_share_auto_offset_reset": "earliest"}
+SHORT_LOCKS = {"group_share_record_lock_duration_ms": 1_000}
+"""Only for members whose locks must end. On a busy machine, such a lock can end before the member acknowledges."""
 
 
 class Member:
@@ -53,25 +54,34 @@ class Member:
         said = Acknowledgement(kind, first, first if last is None else last, delay_ms)
         assert await share.acknowledge(self.name, ShareLimits.of(self.settings), [said]) == []
 
-    async def next(self, timeout_s: float = 5.0) -> list[Any]:
+    async def next(self, timeout_s: float = 15.0) -> list[Any]:
         """What the member receives when there is something."""
         async with asyncio.timeout(timeout_s):
             while not (found := await self.read()):
                 await self.reader.wait(self.partitions, timeout_s)
         return found
 
-    async def collect(self, timeout_s: float, count: int) -> list[tuple[int, float]]:
-        """Accept records until nothing has come for a second, or there are `count`. Returns values and times."""
-        found: list[tuple[int, float]] = []
-        end_s = time.monotonic() + timeout_s
-        while len(found) < count and (left_s := end_s - time.monotonic()) > 0:
-            found += [(value, time.monotonic()) for value in await self.read()]
-            ranges = [each for delivery in self.deliveries for each in getattr(delivery, "ranges", ())]
-            for each in ranges:
-                await self.say("accept", each.first_offset, each.last_offset)
-            if not ranges:
-                await self.reader.wait(self.partitions, min(left_s, 1.0))
-        return found
+
+async def collect(members: Sequence[Member], count: int) -> list[tuple[int, float]]:
+    """Let members accept `count` records together, and return values and times. No other record may be left."""
+    found: list[tuple[int, float]] = []
+
+    async def work(member: Member) -> None:
+        while True:
+            received = [(value, time.monotonic()) for value in await member.next()]
+            for each in member.deliveries[0].ranges:
+                await member.say("accept", each.first_offset, each.last_offset)
+            found.extend(received)
+
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(work(member)) for member in members]
+        await until(lambda: len(found) >= count)
+        for task in tasks:
+            task.cancel()
+    first = members[0]
+    assert await first.read() == []
+    assert (await first.engine.shares.of(first.topic, 0, GROUP).describe()).in_flight == 0
+    return found
 
 
 def values(delivery: Delivery | KafkaError) -> list[Any]:

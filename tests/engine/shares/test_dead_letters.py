@@ -15,10 +15,9 @@ from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append, Read
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import Record, build_batch, iter_records
-from tests.engine.shares.members import GROUP, SETTINGS, Member
+from tests.engine.shares.members import GROUP, SETTINGS, SHORT_LOCKS, Member
 from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
+from tests.support.waiting import until
 
 ENABLED = {"errors.deadletterqueue.group.enable": "true"}
 
@@ -129,7 +128,7 @@ async def test_without_a_usable_topic_records_are_finished(
 
 
 async def test_letters_that_could_not_be_written_are_written_later(
-    engine: Engine, topic: Topic, monkeypatch: pytest.MonkeyPatch
+    engine: Engine, topic: Topic, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     await engine.topics.create("dlq.jobs", 1, ENABLED)
     append = engine.log.append
@@ -141,11 +140,13 @@ async def test_letters_that_could_not_be_written_are_written_later(
     await append([entry], acks=-1, timeout_ms=5000)
     ann = Member(engine, topic, dead_letters=engine.dead_letters)
     await ann.read()
+    ann.settings = engine.settings.model_copy(update=SHORT_LOCKS)
     await ann.say("reject", 0)
     monkeypatch.setattr(engine.log, "append", full)
     await ann.read()
-    await asyncio.sleep(0.1)
+    await until(lambda: "will be copied later" in caplog.text)
     assert await in_flight(engine, topic) == 1
     monkeypatch.setattr(engine.log, "append", append)
-    await ann.collect(3.0, 1)  # the lock of the first attempt to copy it ends
+    waiting = asyncio.create_task(ann.next())  # meanwhile, the lock of the first attempt to copy it ends
     assert len(await letters(engine, 1)) == 1
+    waiting.cancel()

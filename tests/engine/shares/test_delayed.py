@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
 from unittest import mock
 
 import pytest
@@ -18,20 +17,8 @@ from redbroker.engine.shares.delayed import Schedule, new_id
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import TopicPartition
 from redbroker.wire.records import Record, build_batch
-from tests.engine.shares.members import GROUP, SETTINGS, Member
+from tests.engine.shares.members import GROUP, SETTINGS, Member, collect
 from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
-
-
-@pytest.fixture(params=["memory", "valkey", "cluster"])
-async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
-    if request.param == "memory":
-        async with Engine.in_memory(Settings(**SETTINGS), lambda: int(time.time() * 1000)) as engine:
-            yield engine
-    else:
-        async with Engine.open(Settings(storage_url=request.getfixturevalue("valkey").url, **SETTINGS)) as engine:
-            yield engine
 
 
 @pytest.fixture
@@ -55,7 +42,7 @@ async def test_the_next_records_are_listed(engine: Engine, topic: Topic) -> None
     await add(engine, topic, 0)  # it is due, so it leaves the list
     for number in (3, 2, 1):
         await add(engine, topic, number, number * 60_000, unique="é" * 100 if number == 2 else "")
-    assert [value for value, _ in await member.collect(5.0, 1)] == [0]
+    assert [value for value, _ in await collect([member], 1)] == [0]
     found = await engine.delayed.next(topic, 0, 2)
     assert [(round((each.due_ms - now_ms) / 60_000), each.unique) for each in found] == [(1, ""), (2, "é" * 100)]
     assert [each.batch for each in found] == [a_record(1), a_record(2)]
@@ -65,13 +52,14 @@ async def test_the_next_records_are_listed(engine: Engine, topic: Topic) -> None
 async def test_records_arrive_at_their_time_and_once(engine: Engine, topic: Topic) -> None:
     ann, ben = Member(engine, topic), Member(engine, topic, "ben")
     assert await ann.read() == await ben.read() == []
-    waiting = [asyncio.create_task(each.collect(3.0, 30)) for each in (ann, ben)]
-    began_s = time.monotonic()
+    waiting, due_s = asyncio.create_task(collect([ann, ben], 30)), []
     for number in range(30):
+        due_s.append(time.monotonic() + 0.3 + number / 100)
         assert await add(engine, topic, number, 300 + 10 * number)
-    found = [each for part in await asyncio.gather(*waiting) for each in part]
+    found = await waiting
     assert sorted(value for value, _ in found) == [*range(30)]
-    late_s = [at_s - began_s - 0.3 - value / 100 for value, at_s in found]
+    assert await engine.delayed.count(topic, 0) == 0
+    late_s = [at_s - due_s[value] for value, at_s in found]
     assert min(late_s) > -0.01
     assert max(late_s) < 0.5  # on a busy machine
 
@@ -247,7 +235,7 @@ async def test_a_deleted_topic_takes_its_waiting_records_with_it(engine: Engine,
 async def test_a_thousand_records_that_are_due_together_arrive_once(engine: Engine, topic: Topic) -> None:
     ann = Member(engine, topic)
     await asyncio.gather(*(add(engine, topic, number) for number in range(1000)))
-    assert sorted(value for value, _ in await ann.collect(10.0, 1000)) == [*range(1000)]
+    assert sorted(value for value, _ in await collect([ann], 1000)) == [*range(1000)]
 
 
 async def test_large_records_that_are_due_together_are_appended_in_several_calls(valkey: Server) -> None:

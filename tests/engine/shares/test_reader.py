@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -17,22 +16,11 @@ from redbroker.engine.shares.reader import MISS_S, PAUSE_S_MAX
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits, SharePartition
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import Record, build_batch
-from tests.engine.shares.members import GROUP, SETTINGS, Member
+from tests.engine.shares.members import GROUP, SETTINGS, SHORT_LOCKS, Member, collect
 from tests.support.log_transactions import LogWriter
 from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
-
-
-@pytest.fixture(params=["memory", "valkey", "cluster"])
-async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
-    if request.param == "memory":
-        loop = asyncio.get_running_loop()
-        async with Engine.in_memory(Settings(**SETTINGS), lambda: int(loop.time() * 1000)) as engine:
-            yield engine
-    else:
-        async with Engine.open(Settings(storage_url=request.getfixturevalue("valkey").url, **SETTINGS)) as engine:
-            yield engine
+from tests.support.signs import still_waits
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -78,30 +66,30 @@ async def test_a_release_and_a_new_record_end_the_wait(engine: Engine, topic: To
     await put(engine, topic, 0, 1)
     await ann.read()
     waiting = asyncio.create_task(ben.next())
-    await asyncio.sleep(0.1)
+    assert await still_waits(waiting, engine.announcements)
     await ann.say("release", 1)
     assert await waiting == [1]
     waiting = asyncio.create_task(ben.next())
-    await asyncio.sleep(0.1)
+    assert await still_waits(waiting, engine.announcements)
     await put(engine, topic, 2)
     assert await waiting == [2]
 
 
 async def test_records_of_a_member_that_died_come_back_when_the_lock_ends(engine: Engine, topic: Topic) -> None:
     await put(engine, topic, 0, 1)
-    await Member(engine, topic).read()
+    ann = Member(engine, topic)
+    ann.settings = engine.settings.model_copy(update=SHORT_LOCKS)
+    await ann.read()
     assert await Member(engine, topic, "ben").next() == [0, 1]
 
 
 async def test_an_acknowledgement_ends_the_wait_for_a_full_partition(engine: Engine, topic: Topic) -> None:
     await put(engine, topic, *range(110))
     ann, ben = Member(engine, topic), Member(engine, topic, "ben")
-    ann.settings = ben.settings = engine.settings.model_copy(
-        update={"group_share_partition_max_record_locks": 100, "group_share_record_lock_duration_ms": 60_000}
-    )
+    ann.settings = ben.settings = engine.settings.model_copy(update={"group_share_partition_max_record_locks": 100})
     assert len(await ann.read(200)) == 100
     waiting = asyncio.create_task(ben.next())
-    await asyncio.sleep(0.1)
+    assert await still_waits(waiting, engine.announcements)
     await ann.say("accept", 50)
     assert await waiting == [100]
 
@@ -344,10 +332,10 @@ async def test_one_of_many_waiting_members_asks_for_a_record(
     asked.clear()
     for number in range(4):
         await put(engine, topic, number)
-        await asyncio.sleep(0.1)
+        await until(lambda: sum(each.done() for each in waiting) > number)  # noqa: B023
     assert len(asked) <= 5  # another record may arrive during a call
     await put(engine, topic, *range(4, 20))
-    await asyncio.sleep(0.2)
+    await until(lambda: sum(len(each.result()) for each in waiting if each.done()) >= 20)
     assert sorted(value for each in waiting if each.done() for value in each.result()) == [*range(20)]
     for each in waiting:
         each.cancel()
@@ -355,11 +343,10 @@ async def test_one_of_many_waiting_members_asks_for_a_record(
 
 async def test_members_share_many_records_at_once(engine: Engine, topic: Topic) -> None:
     members = [Member(engine, topic, f"m{number}") for number in range(8)]
-    waiting = [asyncio.create_task(each.collect(4.0, 50)) for each in members]
+    waiting = asyncio.create_task(collect(members, 400))
     for first in range(0, 400, 40):
         await put(engine, topic, *range(first, first + 40))
-    found = [value for part in await asyncio.gather(*waiting) for value, _ in part]
-    assert sorted(found)[:400] == sorted(set(found))
+    assert sorted(value for value, _ in await waiting) == [*range(400)]
 
 
 async def test_no_record_is_lost_if_the_group_goes_back(engine: Engine, topic: Topic) -> None:

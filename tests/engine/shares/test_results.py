@@ -3,26 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-
-import pytest
 
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.shares.results import TTL_MS
 from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
-
-
-@pytest.fixture(params=["memory", "valkey"])
-async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
-    if request.param == "memory":
-        async with Engine.in_memory(Settings(), lambda: 0) as engine:
-            yield engine
-    else:
-        async with Engine.open(Settings(storage_url=request.getfixturevalue("valkey").url)) as engine:
-            yield engine
 
 
 async def test_a_result_ends_the_wait(engine: Engine) -> None:

@@ -1,0 +1,17 @@
+"""An engine with each kind of storage."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+from redbroker.engine import Engine
+from tests.engine.shares.members import SETTINGS
+from tests.support.engines import either_engine
+
+
+@pytest.fixture(params=["memory", "valkey", pytest.param("cluster", marks=pytest.mark.long)])
+async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
+    async with either_engine(request, **SETTINGS) as engine:
+        yield engine
