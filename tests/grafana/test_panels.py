@@ -7,6 +7,7 @@ import math
 import re
 import shutil
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from grafana.prometheus import Prometheus, prometheus_binary
 from tests.support.app_load import AppLoad
 from tests.support.certificates import Authority
 from tests.support.quorum import a_quorum
+from tests.support.servers import wait_until
 from tests.support.tiered import TIERED
 
 ROOT = Path(__file__).parents[2]
@@ -38,6 +40,7 @@ EMPTY = {
     "workers: Connections closed by the worker ({{reason}})": "no client was idle",
 }
 """Panels that can be empty, and the reason."""
+needs_promtool = pytest.mark.skipif(not shutil.which("promtool"), reason="needs Debian's package prometheus")
 
 
 def test_generated_files_are_up_to_date() -> None:
@@ -66,14 +69,14 @@ def test_panels_in_runbooks_exist() -> None:
     assert named <= titles
 
 
-@pytest.mark.skipif(not shutil.which("promtool"), reason="promtool (Debian's package prometheus) is not installed")
+@needs_promtool
 def test_prometheus_accepts_the_configuration_and_the_rules() -> None:
     for words in (["config", "grafana/prometheus.yml"], ["rules", "grafana/alerts.yml"]):
         done = subprocess.run(["promtool", "check", *words], cwd=ROOT, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
     """A Prometheus that has scraped two workers, a client and an app for long enough to compute rates."""
     if prometheus_binary() is None:
@@ -108,33 +111,49 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]
 
 
 @pytest.mark.system
-def test_every_panel_has_data(prometheus: Prometheus) -> None:
-    found = {name for name, query in QUERIES.items() if any(map(math.isfinite, prometheus.values(query)))}
-    assert QUERIES.keys() - found <= EMPTY.keys()
+@pytest.mark.timeout(300)
+def test_the_queries_in_a_healthy_cluster(prometheus: Prometheus) -> None:
+    """One test, because the cluster needs much processor time as long as it runs."""
+    every_panel_has_data(prometheus)
+    the_metrics_of_every_alert_exist(prometheus)
+    no_alert_fires(prometheus)
+    lag_is_not_multiplied_by_the_number_of_workers(prometheus)
 
 
-@pytest.mark.system
-def test_the_metrics_of_every_alert_exist(prometheus: Prometheus) -> None:
+def wait_for_data(prometheus: Prometheus, queries: list[str]) -> None:
+    """Each query must have a value once. On a busy machine, scrapes fail, and then there is none for a while."""
+    deadline_s = time.monotonic() + 40
+    while queries := [each for each in queries if not any(map(math.isfinite, prometheus.values(each)))]:
+        assert time.monotonic() < deadline_s, "\n".join(queries)
+        time.sleep(0.5)
+
+
+def every_panel_has_data(prometheus: Prometheus) -> None:
+    for name in EMPTY:
+        prometheus.values(QUERIES[name])  # it is valid
+    wait_for_data(prometheus, [query for name, query in QUERIES.items() if name not in EMPTY])
+
+
+def the_metrics_of_every_alert_exist(prometheus: Prometheus) -> None:
     """The queries are valid, and each metric has data."""
     used = set()
     for alert in ALERTS:
         prometheus.values(alert.query)
         used |= set(re.findall(r"\b((?:redbroker|kafka)_\w+|up)\b(?=[{\[\s)]|$)", alert.query))
     used.remove("redbroker_redis_disk_free_bytes")  # only embedded Valkey has it
-    assert [metric for metric in used if not prometheus.values(f"count({metric})")] == []
+    wait_for_data(prometheus, [f"count({metric})" for metric in used])
 
 
-@pytest.mark.system
-def test_no_alert_fires_in_a_healthy_cluster(prometheus: Prometheus) -> None:
+def no_alert_fires(prometheus: Prometheus) -> None:
     rules = prometheus.get("rules")["groups"][0]["rules"]
     assert len(rules) == len(ALERTS)
     assert not [rule["name"] for rule in rules if rule["state"] == "firing" or rule["health"] == "err"]
 
 
-@pytest.mark.system
-def test_lag_is_not_multiplied_by_the_number_of_workers(prometheus: Prometheus) -> None:
-    assert prometheus.values('count(redbroker_partition_end_offset{topic="orders"})') == [4.0]
-    assert prometheus.values("sum(kafka_brokers)") == [2.0]
+def lag_is_not_multiplied_by_the_number_of_workers(prometheus: Prometheus) -> None:
+    queries = ('count(redbroker_partition_end_offset{topic="orders"})', "sum(kafka_brokers)")
+    both = " and on () min(redbroker_worker_ready) == 1 and on () count(redbroker_worker_ready) == 2"
+    wait_until(lambda: [prometheus.values(each + both) for each in queries] == [[4.0], [2.0]])
 
 
 LETTERS = 'redbroker_partition_end_offset{topic="dlq.t", partition="0"'
@@ -146,140 +165,126 @@ RETRIES = [
     f'redbroker_client_records_{what}_total{{topic="t", group="g"}} 0+{each}x40'
     for what, each in (("retried", 2), ("handled", 8))
 ]
-
-
-@pytest.mark.skipif(not shutil.which("promtool"), reason="promtool (Debian's package prometheus) is not installed")
-@pytest.mark.parametrize(
-    ("alert", "series", "minutes"),
-    [
-        ("WorkerDown", ['up{job="redbroker", instance="a"} 1 0x20'], 5),
-        ("WorkersMissing", ['up{job="redbroker", instance="a"} 1x20', 'up{job="redbroker", instance="b"} 1 1 _x20'], 9),
-        ("LoginsFail", ['redbroker_audit_events_total{event="login_failed", instance="a"} 0+5x40'], 9),
-        ("RequestsDenied", ['redbroker_audit_events_total{event="denied", instance="a"} 0+5x40'], 20),
-        ("QueueFallsBehind", ['redbroker_share_waiting_seconds{group="g", partition="0"} 0+60x40'], 30),
-        ("DeadLettersArrive", ['redbroker_partition_end_offset{topic="dlq.t"} 0x5 1x20'], 8),
-        ("GroupLagsBehind", ['redbroker_group_lag_seconds{group="g", partition="0"} 0+60x40'], 30),
-        (
-            "GroupLagsBehind",
-            [
-                'redbroker_group_lag_seconds{group="g", instance="a"} 900x8 stale',
-                'redbroker_group_lag_seconds{group="g", instance="b"} _x10 900x20',
-            ],
-            14,
-        ),
-        ("TierBehind", ['redbroker_tier_lag_seconds{topic="t", partition="0"} 0+60x40'], 20),
-        ("TierNotOwned", ['redbroker_tier_owner{instance="a"} 1 0x20'], 5),
-        ("TierErrors", ['redbroker_tier_errors_total{instance="a", what="copy"} 0+1x40'], 20),
-        ("CertificateExpires", ['redbroker_tls_certificate_expiry_timestamp_seconds{instance="a"} 1210200x90'], 80),
-        ("CertificateExpires", [*EXPIRED, 'up{job="redbroker", instance="a"} 1x90 0x200'], 250),
-        ("CertificateExpires", [*EXPIRED], 250),
-        (
-            "CertificateExpires",
-            [
-                'up{job="redbroker", instance="a"} 0x90',
-                'redbroker_workers_certificate_expiry_timestamp_seconds{worker="a"} 9x90',
-            ],
-            80,
-        ),
-        ("WorkersMissing", ['up{job="redbroker", instance="a"} 1x20 _x100'], 90),
-        ("WorkersMissing", [UP, 'redbroker_workers_missing{instance="a"} 0x5 1x50'], 40),
-        ("RedisDown", ['redbroker_redis_node_up{node="a"} 1 0x60', 'redbroker_redis_rejects_writes{node="a"} 0x60'], 5),
-        ("RedisLostData", ['redbroker_redis_losses_total{instance="a"} 0x5 1x20'], 8),
-        ("RedisRejectsWrites", ['redbroker_redis_rejects_writes{node="a", reason="snapshot"} _ 1x20'], 5),
-        ("RedisCannotPersist", ['redbroker_redis_aof_ok{node="a"} 1 0x20'], 5),
-        ("RedisCannotPersist", ['redbroker_redis_aof_rewrite_ok{node="a"} 1 0x20'], 5),
-        (
-            "RedisCannotPersist",
-            ['redbroker_redis_memory_used_bytes{node="a"} 9x20', 'redbroker_redis_disk_free_bytes{node="a"} 50 8x20'],
-            5,
-        ),
-        ("RedisRestartsOften", ['redbroker_redis_restarts_total{node="a"} 0 1 2 3x20'], 8),
-        ("MastersChangeOften", ['redbroker_quorum_elections_total{shard="0"} 7 8 9 10 11x20'], 5),
-        ("DeadLettersArrive", [f"{LETTERS}}} _x5 3x20"], 8),
-        ("DeadLettersArrive", [UP, f"{LETTERS}}} _x5 3x20"], 8),
-        ("AppBuriesRecords", [UP, 'redbroker_client_records_dead_total{topic="t", group="g"} _x5 3x20'], 8),
-        ("CompactionFails", ['redbroker_janitor_compactions_failed_total{instance="a"} 0+1x60'], 40),
-        ("TierErrors", ['redbroker_tier_errors_total{instance="a", what="check"} 0x5 1x60'], 50),
-        ("AppDown", ['up{job="redbroker-apps", instance="a"} 1 0x20'], 5),
-        ("AppDown", ['redbroker_client_up{instance="a"} 1 0x20'], 5),
-        ("AppUnhealthy", ['redbroker_client_healthy{instance="a"} 1 0x20'], 5),
-        ("AppLagsBehind", ['redbroker_client_lag_seconds{topic="t", group="g"} 0+60x40'], 30),
-        ("StreamsLagBehind", ['redbroker_streams_lag_seconds{application="a"} 0+60x40'], 30),
-        ("AppBuriesRecords", ['redbroker_client_records_dead_total{topic="t", group="g"} 0x5 1x20'], 8),
-        ("AppSkipsRecords", ['redbroker_client_records_skipped_total{topic="t", group="g"} 0x5 1x20'], 8),
-        ("AppRetriesOften", RETRIES, 30),
-        ("AppCannotSend", ['redbroker_client_records_failed_total{topic="t", instance="a"} 0x5 1x20'], 8),
-    ],
-)
-def test_an_alert_fires_only_after_its_condition_has_lasted(
-    tmp_path: Path, alert: str, series: list[str], minutes: int
-) -> None:
-    check_alert(tmp_path, alert, series, {0: False, minutes: True})
-
-
-@pytest.mark.skipif(not shutil.which("promtool"), reason="promtool (Debian's package prometheus) is not installed")
-@pytest.mark.parametrize(
-    ("alert", "series"),
-    [
-        # a failover, or an upgrade of Redis
-        ("TierNotOwned", ['redbroker_tier_owner{instance="a"} 1x5 0x5 1x50',
-                          'redbroker_tier_pauses{instance="a"} 0x5 1x5 0x50']),
-        ("MastersChangeOften", ['redbroker_quorum_elections_total{shard="0"} 7x5 8x5 9x5 10x50']),
-        ("MastersChangeOften", ['redbroker_quorum_elections_total{shard="0"} 7x5 8x5 9x5 10x5 11x50',
-                                *FOUR_COPIES]),
-        ("ReplicasTooSlow", ['redbroker_replication_waits_short_total{instance="a"} 0x5 20 30x50']),
-        ("RequestErrors", ['redbroker_requests_total{error="NONE"} 0+100x60',
-                           'redbroker_requests_total{error="REQUEST_TIMED_OUT"} 0x5 50 80x50']),
-        ("CompactionFails", ['redbroker_janitor_compactions_failed_total{instance="a"} 0x5 9x50']),
-        ("TierErrors", ['redbroker_tier_errors_total{instance="a", what="copy"} 0x5 9 12x50']),
-        ("RedisRestartsOften", ['redbroker_redis_restarts_total{node="a"} 0x5 1x50']),
-        ("RedisMemoryFullSoon", ['redbroker_redis_memory_max_bytes{node="a"} 100x60',
-                                 'redbroker_redis_memory_used_bytes{node="a"} 1 20 40x60']),
-        ("RedisDown", ['redbroker_redis_node_up{node="a"} 0x60',
-                       'redbroker_redis_rejects_writes{node="a", reason="loading"} 1x60']),
-        # another leader, or an upgrade of workers
-        ("DeadLettersArrive", [UP, f'{LETTERS}, instance="a"}} 9x8 stale', f'{LETTERS}, instance="b"}} _x10 9x50']),
-        ("WorkersMissing", [UP, 'up{job="redbroker", instance="b"} 1x9 0 1x50']),
-        # Prometheus starts, or was away
-        ("DeadLettersArrive", [UP, f"{LETTERS}}} 9x60"]),
-        ("DeadLettersArrive", ['up{job="redbroker", instance="a"} 1x9 _x9 1x50', f"{LETTERS}}} 9x9 _x10 9x50"]),
-        ("AppBuriesRecords", [UP, 'redbroker_client_records_dead_total{topic="t", group="g"} 9x60']),
-        # fewer workers
-        ("WorkersMissing", [UP, 'up{job="redbroker", instance="b"} 1x8 stale',
-                            'redbroker_workers{instance="a"} 2x9 1x50',
-                            'redbroker_workers_missing{instance="a"} 0x60']),
-        ("CertificateExpires", [*EXPIRED, 'up{job="redbroker", instance="a"} 1x20 _x200']),
-    ],
-)  # fmt: skip
-def test_no_alert_fires_without_a_reason(tmp_path: Path, alert: str, series: list[str]) -> None:
-    check_alert(tmp_path, alert, series, dict.fromkeys(range(60), False))
-
-
-def check_alert(tmp_path: Path, alert: str, series: list[str], fires: dict[int, bool]) -> None:
-    """Whether an alert fires after so many minutes. Run by promtool, Prometheus' tester for rules."""
-    [rule] = [each for each in ALERTS if each.name == alert]
-    rules = [{"alert": rule.name, "expr": rule.query, "for": rule.lasting}]
-    (tmp_path / "alerts.yml").write_text(json.dumps({"groups": [{"name": "one", "rules": rules}]}))
-    several = []
-    for each in series:
-        name, values = each.split("} ", 1)
-        several.append({"series": name + "}", "values": values})
-    tests = {
-        "rule_files": [str(tmp_path / "alerts.yml")],
-        "evaluation_interval": "1m",
-        "tests": [
-            {
-                "interval": "1m",
-                "input_series": several,
-                "promql_expr_test": [
-                    {"expr": f'count(ALERTS{{alertname="{alert}", alertstate="firing"}})', "eval_time": f"{at}m",
-                     "exp_samples": [{"value": 1}] if expected else []}
-                    for at, expected in fires.items()
-                ],
-            }
+FIRING = [
+    ("WorkerDown", ['up{job="redbroker", instance="a"} 1 0x20'], 5),
+    ("WorkersMissing", ['up{job="redbroker", instance="a"} 1x20', 'up{job="redbroker", instance="b"} 1 1 _x20'], 9),
+    ("LoginsFail", ['redbroker_audit_events_total{event="login_failed", instance="a"} 0+5x40'], 9),
+    ("RequestsDenied", ['redbroker_audit_events_total{event="denied", instance="a"} 0+5x40'], 20),
+    ("QueueFallsBehind", ['redbroker_share_waiting_seconds{group="g", partition="0"} 0+60x40'], 30),
+    ("DeadLettersArrive", ['redbroker_partition_end_offset{topic="dlq.t"} 0x5 1x20'], 8),
+    ("GroupLagsBehind", ['redbroker_group_lag_seconds{group="g", partition="0"} 0+60x40'], 30),
+    (
+        "GroupLagsBehind",
+        [
+            'redbroker_group_lag_seconds{group="g", instance="a"} 900x8 stale',
+            'redbroker_group_lag_seconds{group="g", instance="b"} _x10 900x20',
         ],
-    }  # fmt: skip
-    (tmp_path / "rules.yml").write_text(json.dumps(tests))
-    words = ["promtool", "test", "rules", str(tmp_path / "rules.yml")]
-    done = subprocess.run(words, capture_output=True, text=True)
+        14,
+    ),
+    ("TierBehind", ['redbroker_tier_lag_seconds{topic="t", partition="0"} 0+60x40'], 20),
+    ("TierNotOwned", ['redbroker_tier_owner{instance="a"} 1 0x20'], 5),
+    ("TierErrors", ['redbroker_tier_errors_total{instance="a", what="copy"} 0+1x40'], 20),
+    ("CertificateExpires", ['redbroker_tls_certificate_expiry_timestamp_seconds{instance="a"} 1210200x90'], 80),
+    ("CertificateExpires", [*EXPIRED, 'up{job="redbroker", instance="a"} 1x90 0x200'], 250),
+    ("CertificateExpires", [*EXPIRED], 250),
+    (
+        "CertificateExpires",
+        [
+            'up{job="redbroker", instance="a"} 0x90',
+            'redbroker_workers_certificate_expiry_timestamp_seconds{worker="a"} 9x90',
+        ],
+        80,
+    ),
+    ("WorkersMissing", ['up{job="redbroker", instance="a"} 1x20 _x100'], 90),
+    ("WorkersMissing", [UP, 'redbroker_workers_missing{instance="a"} 0x5 1x50'], 40),
+    ("RedisDown", ['redbroker_redis_node_up{node="a"} 1 0x60', 'redbroker_redis_rejects_writes{node="a"} 0x60'], 5),
+    ("RedisLostData", ['redbroker_redis_losses_total{instance="a"} 0x5 1x20'], 8),
+    ("RedisRejectsWrites", ['redbroker_redis_rejects_writes{node="a", reason="snapshot"} _ 1x20'], 5),
+    ("RedisCannotPersist", ['redbroker_redis_aof_ok{node="a"} 1 0x20'], 5),
+    ("RedisCannotPersist", ['redbroker_redis_aof_rewrite_ok{node="a"} 1 0x20'], 5),
+    (
+        "RedisCannotPersist",
+        ['redbroker_redis_memory_used_bytes{node="a"} 9x20', 'redbroker_redis_disk_free_bytes{node="a"} 50 8x20'],
+        5,
+    ),
+    ("RedisRestartsOften", ['redbroker_redis_restarts_total{node="a"} 0 1 2 3x20'], 8),
+    ("MastersChangeOften", ['redbroker_quorum_elections_total{shard="0"} 7 8 9 10 11x20'], 5),
+    ("DeadLettersArrive", [f"{LETTERS}}} _x5 3x20"], 8),
+    ("DeadLettersArrive", [UP, f"{LETTERS}}} _x5 3x20"], 8),
+    ("AppBuriesRecords", [UP, 'redbroker_client_records_dead_total{topic="t", group="g"} _x5 3x20'], 8),
+    ("CompactionFails", ['redbroker_janitor_compactions_failed_total{instance="a"} 0+1x60'], 40),
+    ("TierErrors", ['redbroker_tier_errors_total{instance="a", what="check"} 0x5 1x60'], 50),
+    ("AppDown", ['up{job="redbroker-apps", instance="a"} 1 0x20'], 5),
+    ("AppDown", ['redbroker_client_up{instance="a"} 1 0x20'], 5),
+    ("AppUnhealthy", ['redbroker_client_healthy{instance="a"} 1 0x20'], 5),
+    ("AppLagsBehind", ['redbroker_client_lag_seconds{topic="t", group="g"} 0+60x40'], 30),
+    ("StreamsLagBehind", ['redbroker_streams_lag_seconds{application="a"} 0+60x40'], 30),
+    ("AppBuriesRecords", ['redbroker_client_records_dead_total{topic="t", group="g"} 0x5 1x20'], 8),
+    ("AppSkipsRecords", ['redbroker_client_records_skipped_total{topic="t", group="g"} 0x5 1x20'], 8),
+    ("AppRetriesOften", RETRIES, 30),
+    ("AppCannotSend", ['redbroker_client_records_failed_total{topic="t", instance="a"} 0x5 1x20'], 8),
+]
+"""An alert, the series that cause it, and the minute in which it fires."""
+SILENT = [
+    # a failover, or an upgrade of Redis
+    ("TierNotOwned", ['redbroker_tier_owner{instance="a"} 1x5 0x5 1x50',
+                      'redbroker_tier_pauses{instance="a"} 0x5 1x5 0x50']),
+    ("MastersChangeOften", ['redbroker_quorum_elections_total{shard="0"} 7x5 8x5 9x5 10x50']),
+    ("MastersChangeOften", ['redbroker_quorum_elections_total{shard="0"} 7x5 8x5 9x5 10x5 11x50',
+                            *FOUR_COPIES]),
+    ("ReplicasTooSlow", ['redbroker_replication_waits_short_total{instance="a"} 0x5 20 30x50']),
+    ("RequestErrors", ['redbroker_requests_total{error="NONE"} 0+100x60',
+                       'redbroker_requests_total{error="REQUEST_TIMED_OUT"} 0x5 50 80x50']),
+    ("CompactionFails", ['redbroker_janitor_compactions_failed_total{instance="a"} 0x5 9x50']),
+    ("TierErrors", ['redbroker_tier_errors_total{instance="a", what="copy"} 0x5 9 12x50']),
+    ("RedisRestartsOften", ['redbroker_redis_restarts_total{node="a"} 0x5 1x50']),
+    ("RedisMemoryFullSoon", ['redbroker_redis_memory_max_bytes{node="a"} 100x60',
+                             'redbroker_redis_memory_used_bytes{node="a"} 1 20 40x60']),
+    ("RedisDown", ['redbroker_redis_node_up{node="a"} 0x60',
+                   'redbroker_redis_rejects_writes{node="a", reason="loading"} 1x60']),
+    # another leader, or an upgrade of workers
+    ("DeadLettersArrive", [UP, f'{LETTERS}, instance="a"}} 9x8 stale', f'{LETTERS}, instance="b"}} _x10 9x50']),
+    ("WorkersMissing", [UP, 'up{job="redbroker", instance="b"} 1x9 0 1x50']),
+    # Prometheus starts, or was away
+    ("DeadLettersArrive", [UP, f"{LETTERS}}} 9x60"]),
+    ("DeadLettersArrive", ['up{job="redbroker", instance="a"} 1x9 _x9 1x50', f"{LETTERS}}} 9x9 _x10 9x50"]),
+    ("AppBuriesRecords", [UP, 'redbroker_client_records_dead_total{topic="t", group="g"} 9x60']),
+    # fewer workers
+    ("WorkersMissing", [UP, 'up{job="redbroker", instance="b"} 1x8 stale',
+                        'redbroker_workers{instance="a"} 2x9 1x50',
+                        'redbroker_workers_missing{instance="a"} 0x60']),
+    ("CertificateExpires", [*EXPIRED, 'up{job="redbroker", instance="a"} 1x20 _x200']),
+]  # fmt: skip
+
+
+@needs_promtool
+def test_an_alert_fires_only_after_its_condition_has_lasted(tmp_path: Path) -> None:
+    check_alerts(tmp_path, [(alert, series, {0: False, minutes: True}) for alert, series, minutes in FIRING])
+
+
+@needs_promtool
+def test_no_alert_fires_without_a_reason(tmp_path: Path) -> None:
+    check_alerts(tmp_path, [(alert, series, dict.fromkeys(range(60), False)) for alert, series in SILENT])
+
+
+def check_alerts(folder: Path, cases: list[tuple[str, list[str], dict[int, bool]]]) -> None:
+    """Whether alerts fire after so many minutes. Run by promtool, Prometheus' tester for rules."""
+    files = []
+    for number, (alert, series, fires) in enumerate(cases):
+        [rule] = [each for each in ALERTS if each.name == alert]
+        rules = [{"alert": rule.name, "expr": rule.query, "for": rule.lasting}]
+        (folder / f"{alert}.yml").write_text(json.dumps({"groups": [{"name": "one", "rules": rules}]}))
+        split = [each.split("} ", 1) for each in series]
+        test = {
+            "interval": "1m",
+            "input_series": [{"series": name + "}", "values": values} for name, values in split],
+            "promql_expr_test": [
+                {"expr": f'count(ALERTS{{alertname="{alert}", alertstate="firing"}})', "eval_time": f"{at}m",
+                 "exp_samples": [{"value": 1}] if expected else []}
+                for at, expected in fires.items()
+            ],
+        }  # fmt: skip
+        files.append(folder / f"{number}-{alert}.yml")
+        files[-1].write_text(json.dumps({"rule_files": [f"{alert}.yml"], "evaluation_interval": "1m", "tests": [test]}))
+    done = subprocess.run(["promtool", "test", "rules", *files], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

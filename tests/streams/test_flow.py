@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.type_checker import mypy_report
+
 PROGRAM = """
 from dataclasses import dataclass
 from datetime import timedelta
@@ -79,12 +81,9 @@ users.group_by(lambda user: user.limit).aggregate(lambda: 0, lambda user, n: n +
 
 
 @pytest.mark.system
-def test_type_checkers_find_a_wrong_field_in_each_operation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    api = pytest.importorskip("mypy.api")
-    monkeypatch.chdir(Path(__file__).parents[2])
-    program = tmp_path / "program.py"
-    program.write_text(PROGRAM)
-    report, _, _ = api.run(["--strict", "--config-file", "pyproject.toml", str(program)])
+@pytest.mark.timeout(600)  # without its cache, mypy reads the whole package
+def test_type_checkers_find_a_wrong_field_in_each_operation(tmp_path: Path) -> None:
+    report = mypy_report(PROGRAM, tmp_path)
     lines = PROGRAM.split("\n")
     wrong = list(range(lines.index("# --- wrong") + 2, len(lines)))
     assert sorted({int(line) for line in re.findall(r"program\.py:(\d+): error", report)}) == wrong, report

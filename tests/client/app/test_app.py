@@ -23,6 +23,7 @@ from redbroker.engine import Engine
 from redbroker.errors import KafkaError
 from redbroker.types import TopicPartition
 from tests.support.servers import Server
+from tests.support.type_checker import mypy_report
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.anyio
@@ -365,10 +366,6 @@ def without_async() -> None:
 
 
 @pytest.mark.system
-def test_a_program_passes_mypy_in_strict_mode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    api = pytest.importorskip("mypy.api")
-    monkeypatch.chdir(ROOT)
-    program = tmp_path / "program.py"
-    program.write_text(PROGRAM)
-    report, error, code = api.run(["--strict", "--config-file", "pyproject.toml", str(program)])
-    assert (code, error) == (0, ""), report
+@pytest.mark.timeout(600)  # without its cache, mypy reads the whole package
+def test_a_program_passes_mypy_in_strict_mode(tmp_path: Path) -> None:
+    assert mypy_report(PROGRAM, tmp_path) == "Success: no issues found in 1 source file\n"
