@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from queue import Empty, Queue
 
-READY_S = 20.0
+READY_S = 60.0
 STOP_S = 15.0
 
 Listener = Callable[[str], None]

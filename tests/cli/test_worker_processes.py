@@ -63,9 +63,9 @@ def test_clients_use_all_workers_while_one_is_killed(tmp_path: Path) -> None:
         consumer.close()
 
         port = addresses[1].rpartition(":")[2]
+        wait_until(lambda: f"The worker on port {port} is ready again." in "".join(command.last_lines))
         logged = "".join(command.last_lines)
         assert f"The worker on port {port} has ended (killed by SIGKILL). It starts again now." in logged
-        assert f"The worker on port {port} is ready again." in logged
         assert "[warning" not in logged  # above all not that two workers use one address
         for address in http:
             assert urllib.request.urlopen(f"http://{address}/readyz", timeout=5).status == 200

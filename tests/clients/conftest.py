@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
@@ -32,14 +33,10 @@ class Cluster:
 
 
 @contextmanager
-def two_workers(storage_url: str) -> Iterator[Cluster]:
+def two_workers(storage_url: str, **settings: str) -> Iterator[Cluster]:
     """Run two workers with one storage."""
-    workers = [WorkerProcess(storage_url) for _ in range(2)]
-    try:
-        yield Cluster(storage_url, tuple(worker.wait_ready() for worker in workers))
-    finally:
-        for worker in workers:
-            worker.stop()
+    with WorkerProcess(storage_url, **settings) as one, WorkerProcess(storage_url, **settings) as two:
+        yield Cluster(storage_url, (one.wait_ready(), two.wait_ready()))
 
 
 @pytest.fixture(scope="session")
@@ -56,30 +53,35 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module", params=["embedded", "cluster of 3 + 3"])
-def group_cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Two workers that allow short session timeouts, with the storage of the parameter.
-
-    They stop after each module, because other modules use the same Redis Cluster and count its workers.
-    """
+def each_storage(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The URL of an empty storage. Its workers must stop after the module: others count those of the Redis Cluster."""
     if request.param == "embedded":
-        url = f"embedded:{tmp_path_factory.mktemp('groups')}"
-    else:
-        nodes = request.getfixturevalue("cluster_nodes")
-        nodes.heal()
-        nodes.flush()
-        url = nodes.url
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("REDBROKER_GROUP_MIN_SESSION_TIMEOUT_MS", "1000")
-        with two_workers(url) as cluster:
-            yield cluster
+        return f"embedded:{tmp_path_factory.mktemp('data')}"
+    nodes = request.getfixturevalue("cluster_nodes")
+    nodes.heal()
+    nodes.flush()
+    return str(nodes.url)
 
 
 @pytest.fixture(scope="module")
-def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureServers]:
+def group_cluster(each_storage: str) -> Iterator[Cluster]:
+    """Two workers that allow short session timeouts."""
+    with two_workers(each_storage, group_min_session_timeout_ms="1000") as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def jars() -> Path:
+    """The folder with Apache Kafka."""
+    found = apache_kafka.jars()
+    if isinstance(found, str):
+        pytest.skip(found)
+    return found
+
+
+@pytest.fixture(scope="module")
+def kafka(jars: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureServers]:
     """Apache Kafka."""
-    jars = apache_kafka.jars()
-    if isinstance(jars, str):
-        pytest.skip(jars)
     with Issuer() as issuer, ApacheKafka(jars, Authority(tmp_path_factory.mktemp("certificates")), issuer) as server:
         yield server
 

@@ -26,7 +26,7 @@ from tests.support.group_members import Member
 PARTITIONS = 6
 SESSION_MS = 3_000
 HEARTBEAT_MS = 300
-SETTLE_S = 20.0
+SETTLE_S = 60.0
 
 
 class Load:

@@ -34,7 +34,6 @@ from tests.support.secure_clients import librdkafka
 from tests.support.secure_servers import Login
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.anyio
 T = TypeVar("T")
 
 ANY_ACL = AclBindingFilter(

@@ -14,8 +14,6 @@ from aiokafka.errors import NotLeaderForPartitionError
 
 from tests.clients.conftest import Cluster
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.fixture
 async def admin(cluster: Cluster) -> AsyncIterator[AIOKafkaAdminClient]:

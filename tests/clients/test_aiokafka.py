@@ -13,8 +13,6 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 
 from tests.clients.conftest import Cluster
 
-pytestmark = pytest.mark.anyio
-
 
 @asynccontextmanager
 async def producing(cluster: Cluster, **config: Any) -> AsyncIterator[AIOKafkaProducer]:

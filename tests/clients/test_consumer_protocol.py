@@ -4,40 +4,31 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
 
 from tests.clients.conftest import Cluster, two_workers
 from tests.clients.groups import a_scene, members_come_and_go
 from tests.support.clusters import Cluster as Nodes
+from tests.support.command import command
 from tests.support.servers import Server
 
 HEARTBEAT_S = 0.5
 SETTLE_S = 0.5
 BUSY_S = 1.0
 """The time that a rebalance may take with two workers, a load and three members on two cores."""
-SETTINGS = {
-    "GROUP_CONSUMER_HEARTBEAT_INTERVAL_MS": "500",
-    "GROUP_CONSUMER_SESSION_TIMEOUT_MS": "3000",
-    "GROUP_MIN_SESSION_TIMEOUT_MS": "1000",
+QUICK = {
+    "group_consumer_heartbeat_interval_ms": "500",
+    "group_consumer_session_timeout_ms": "3000",
+    "group_min_session_timeout_ms": "1000",
 }
-
-
-@contextmanager
-def quick_workers(storage_url: str) -> Iterator[Cluster]:
-    """Two workers. Members send two heartbeats a second and time out after three seconds."""
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in SETTINGS.items():
-            patch.setenv(f"REDBROKER_{name}", value)
-        with two_workers(storage_url) as cluster:
-            yield cluster
+"""Members send two heartbeats a second and time out after three seconds."""
 
 
 @pytest.fixture(scope="module")
 def consumer_cluster() -> Iterator[Cluster]:
-    """Such workers with one Valkey."""
-    with Server() as storage, quick_workers(storage.unix_url) as cluster:
+    """Two such workers with one Valkey."""
+    with Server() as storage, two_workers(storage.unix_url, **QUICK) as cluster:
         yield cluster
 
 
@@ -50,7 +41,7 @@ def test_members_join_leave_and_are_killed_with_a_redis_cluster(cluster_nodes: N
     cluster_nodes.heal()
     cluster_nodes.flush()
     with (
-        quick_workers(cluster_nodes.url) as workers,
+        two_workers(cluster_nodes.url, **QUICK) as workers,
         a_scene(workers, "confluent-kafka", topic, protocol="consumer") as scene,
     ):
         first, second, third = (scene.join() for _ in range(3))
@@ -87,6 +78,8 @@ def test_other_members_keep_their_partitions_and_rebalance_fast(consumer_cluster
 
 def test_a_static_member_that_restarts_in_time_gets_its_partitions_back(consumer_cluster: Cluster, topic: str) -> None:
     with a_scene(consumer_cluster, "confluent-kafka", topic, protocol="consumer") as scene:
+        longer = ("--group", scene.group, "--set", "consumer.session.timeout.ms=45s")  # a process starts meanwhile
+        assert command("config", *longer, "--storage", consumer_cluster.storage_url).code == 0
         first, second = scene.join(instance="pod-1"), scene.join(instance="pod-2")
         scene.settled(first, second)
         held, assignments = second.assigned, first.assignments

@@ -21,17 +21,10 @@ PARTITIONS = range(4)
 PAIRS: list[Pair] = [(b"k", b"v"), (b"gone", None), (b"large", b"x" * 900_000), (b"last", b"w")]
 
 
-@pytest.fixture(scope="module", params=["embedded", "cluster of 3 + 3"])
-def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Two workers with the storage of the parameter. If it has replicas, acks=all waits for them."""
-    if request.param == "embedded":
-        url = f"embedded:{tmp_path_factory.mktemp('data')}"
-    else:
-        nodes = request.getfixturevalue("cluster_nodes")
-        nodes.heal()
-        nodes.flush()
-        url = nodes.url
-    with two_workers(url) as cluster:
+@pytest.fixture(scope="module")
+def cluster(each_storage: str) -> Iterator[Cluster]:
+    """Two workers. If the storage has replicas, acks=all waits for them."""
+    with two_workers(each_storage) as cluster:
         yield cluster
 
 
@@ -112,14 +105,14 @@ CODECS = ["gzip", "snappy", "lz4"]
 
 
 @pytest.mark.parametrize(
-    ("cluster", "codec"),
+    ("each_storage", "codec"),
     [
         *(("embedded", codec) for codec in CODECS),
         *(("cluster of 3 + 3", codec) for codec in ("none", "zstd")),
         *(pytest.param("embedded", codec, marks=LONG) for codec in ("none", "zstd")),
         *(pytest.param("cluster of 3 + 3", codec, marks=LONG) for codec in CODECS),
     ],
-    indirect=["cluster"],
+    indirect=["each_storage"],
 )
 def test_every_client_reads_the_records_of_every_client(cluster: Cluster, topic: str, codec: str) -> None:
     for partition, write in enumerate(WRITERS):

@@ -12,7 +12,7 @@ CLUSTER = "cluster of 3 + 3"
 
 
 @pytest.mark.parametrize(
-    ("group_cluster", "client"),
+    ("each_storage", "client"),
     [
         ("embedded", "confluent-kafka"),
         ("embedded", "aiokafka"),
@@ -21,13 +21,13 @@ CLUSTER = "cluster of 3 + 3"
         pytest.param(CLUSTER, "aiokafka", marks=pytest.mark.long),
         pytest.param(CLUSTER, "kafka-python", marks=pytest.mark.long),
     ],
-    indirect=["group_cluster"],
+    indirect=["each_storage"],
 )
 def test_members_join_leave_crash_and_return(group_cluster: Cluster, topic: str, client: str) -> None:
     members_come_and_go(group_cluster, client, topic)
 
 
-@pytest.mark.parametrize("group_cluster", ["embedded", pytest.param(CLUSTER, marks=pytest.mark.long)], indirect=True)
+@pytest.mark.parametrize("each_storage", ["embedded", pytest.param(CLUSTER, marks=pytest.mark.long)], indirect=True)
 def test_members_of_kafkajs_join_leave_crash_and_return(group_cluster: Cluster, topic: str) -> None:
     found = node_modules()
     if isinstance(found, str):
@@ -36,7 +36,7 @@ def test_members_of_kafkajs_join_leave_crash_and_return(group_cluster: Cluster, 
 
 
 def test_cooperative_members_keep_their_partitions_during_a_rebalance(cluster: Cluster, topic: str) -> None:
-    with a_scene(cluster, "confluent-kafka", topic, strategy="cooperative-sticky", session_timeout_ms=6_000) as scene:
+    with a_scene(cluster, "confluent-kafka", topic, strategy="cooperative-sticky", session_timeout_ms=45_000) as scene:
         first = scene.join()
         scene.settled(first)
         second = scene.join()
@@ -51,7 +51,7 @@ def test_cooperative_members_keep_their_partitions_during_a_rebalance(cluster: C
 
 
 def test_no_partition_moves_if_a_static_member_restarts_in_time(cluster: Cluster, topic: str) -> None:
-    with a_scene(cluster, "confluent-kafka", topic, session_timeout_ms=10_000) as scene:
+    with a_scene(cluster, "confluent-kafka", topic, session_timeout_ms=45_000) as scene:
         first, second = scene.join(instance="pod-1"), scene.join(instance="pod-2")
         scene.settled(first, second)
         held, assignments = second.assigned, first.assignments

@@ -31,7 +31,6 @@ from tests.support.waiting import until
 from tests.wire.samples import object_of
 
 load()
-pytestmark = pytest.mark.anyio
 FUZZ_S = float(os.environ.get("REDBROKER_FUZZ_SECONDS", "1"))
 HUGE = 2**31 - 1
 

@@ -20,8 +20,6 @@ from tests.support.logins import PASSWORD, login_required, set_password
 from tests.support.secure_clients import exchange, librdkafka, missing
 from tests.support.secure_servers import Login
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.fixture
 async def server(valkey: Any) -> AsyncIterator[Server]:

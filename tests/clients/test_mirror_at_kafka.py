@@ -56,8 +56,7 @@ def test_consumers_and_producers_move_from_kafka(kafka: SecureServers, valkey: S
     words = (there["bootstrap.servers"], "*", "--config", str(options), "--storage", valkey.unix_url)
     result = command("mirror", "finish", *words)
     assert result.out.startswith("finished 3 topics."), result.err
-    worker = WorkerProcess(valkey.unix_url)
-    try:
+    with WorkerProcess(valkey.unix_url) as worker:
         port = worker.wait_ready()
         names = ("orders", "payments", "prices")
         assert read_all(port, *names) == read_all(there, *names)
@@ -66,5 +65,3 @@ def test_consumers_and_producers_move_from_kafka(kafka: SecureServers, valkey: S
         handled += [message.value() for message in consumer.consume(50, 30)]
         consumer.close()
         assert handled == [b"%d" % number for number in range(100)] * 2
-    finally:
-        worker.stop()

@@ -16,8 +16,6 @@ import pytest
 
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.anyio
-
 PAGE = Path(__file__).parents[2] / "docs" / "queues.md"
 FIRST, QUEUES, WORKERS, WEB, TEST, _ = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.M | re.S)
 

@@ -13,7 +13,7 @@ from kafka import KafkaProducer
 
 from tests.clients.conftest import Cluster, WorkerProcess
 from tests.support.command import command
-from tests.support.servers import Server
+from tests.support.servers import Server, wait_until
 
 RATE = 2_000_000
 VALUE = bytes(10_000)
@@ -132,8 +132,7 @@ def test_another_client_is_not_limited(three: Cluster) -> None:
     load = Load(three, "free")
     load.partitions = list(range(12))
     with load:
-        time.sleep(1)
-        assert load.share(1) > 2
+        wait_until(lambda: load.share(1) > 2, what="twice the quota of others")
 
 
 def test_a_client_that_does_not_pause_is_limited_too(three: Cluster) -> None:

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from tests.clients.conftest import Cluster
+from tests.clients.conftest import Cluster, two_workers
 from tests.clients.groups import a_scene, members_come_and_go
-from tests.clients.test_consumer_protocol import quick_workers
+from tests.clients.test_consumer_protocol import QUICK
 from tests.support.servers import Server
-from tests.system.test_coordinator import two_workers
+from tests.system.test_coordinator import impatient_workers
 
 pytestmark = pytest.mark.system
 CLASSIC, CONSUMER = "classic", "consumer"
@@ -21,7 +21,7 @@ def also_long(value: str) -> Any:
     return pytest.param(value, marks=pytest.mark.long)
 
 
-@pytest.mark.parametrize("group_cluster", [also_long("embedded"), "cluster of 3 + 3"], indirect=True)
+@pytest.mark.parametrize("each_storage", [also_long("embedded"), "cluster of 3 + 3"], indirect=True)
 def test_sdk_members_join_leave_are_killed_and_return(group_cluster: Cluster, topic: str) -> None:
     members_come_and_go(group_cluster, "sdk", topic)
 
@@ -30,7 +30,7 @@ def test_sdk_members_join_leave_are_killed_and_return(group_cluster: Cluster, to
 def test_sdk_and_confluent_kafka_members_share_a_group_and_survive_kills(topic: str, protocol: str) -> None:
     with (
         Server() as storage,
-        quick_workers(storage.unix_url) as workers,
+        two_workers(storage.unix_url, **QUICK) as workers,
         a_scene(workers, "confluent-kafka", topic, protocol=protocol, session_timeout_ms=6_000) as scene,
     ):
         theirs = scene.join()
@@ -50,7 +50,7 @@ def test_sdk_and_confluent_kafka_members_share_a_group_and_survive_kills(topic: 
 def test_confluent_kafka_members_process_the_records_of_a_killed_app(topic: str, protocol: str) -> None:
     with (
         Server() as storage,
-        quick_workers(storage.unix_url) as workers,
+        two_workers(storage.unix_url, **QUICK) as workers,
         a_scene(workers, "confluent-kafka", topic, protocol=protocol, session_timeout_ms=6_000) as scene,
     ):
         theirs, app = scene.join(), scene.join(client="sdk-app", handler_s=0.2)  # so slow that many records are open
@@ -70,7 +70,7 @@ def test_a_mixed_group_survives_the_kill_of_a_worker(
     monkeypatch: pytest.MonkeyPatch, topic: str, protocol: str
 ) -> None:
     with (
-        two_workers(monkeypatch) as (cluster, workers),
+        impatient_workers(monkeypatch) as (cluster, workers),
         a_scene(cluster, "confluent-kafka", topic, protocol=protocol, session_timeout_ms=6_000) as scene,
     ):
         theirs, ours = scene.join(), scene.join(client="sdk")

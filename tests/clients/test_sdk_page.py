@@ -22,8 +22,6 @@ from redbroker.client.app.testing import AppTest
 from tests.interface.sdk import INTERNAL
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.anyio
-
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "sdk.md"
 EXAMPLES = [

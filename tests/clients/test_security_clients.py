@@ -42,7 +42,6 @@ def test_a_client_logs_in_writes_and_reads(
     assert exchange(client, workers.login(listener, mechanism), topic) == ""
 
 
-@pytest.mark.anyio
 async def test_a_consumer_loses_its_right_during_a_long_poll(valkey: Server) -> None:
     """The worker must reject the waiting request, and not answer it with the next record."""
     read, group = (

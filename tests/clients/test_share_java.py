@@ -27,15 +27,6 @@ SHORT_LOCK = f"share.record.lock.duration.ms={1000 * LOCK_S}"
 
 
 @pytest.fixture(scope="module")
-def jars() -> Path:
-    """The folder with Apache Kafka."""
-    found = kafka_jars.jars()
-    if isinstance(found, str):
-        pytest.skip(found)
-    return found
-
-
-@pytest.fixture(scope="module")
 def client(cluster: Cluster, jars: Path) -> Iterator[ShareClient]:
     with ShareClient(jars, cluster.bootstrap) as client:
         yield client

@@ -8,6 +8,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from tests.clients.share_groups.scenes import record
 from tests.clients.transactions.answers import read, wrong
 from tests.support.servers import Server
@@ -19,13 +21,10 @@ KAFKA = read((FOLDER / "kafka-4.4.txt").read_text())
 DIFFERENT = read((FOLDER / "differences.txt").read_text())
 
 
+@pytest.mark.timeout(300)
 def test_a_worker_answers_as_kafka_does() -> None:
-    with Server() as storage:
-        worker = WorkerProcess(storage.unix_url, group_initial_rebalance_delay_ms="0")
-        try:
-            answers = asyncio.run(record(WireClient("127.0.0.1", worker.wait_ready())))
-        finally:
-            worker.stop()
+    with Server() as storage, WorkerProcess(storage.unix_url, group_initial_rebalance_delay_ms="0") as worker:
+        answers = asyncio.run(record(WireClient("127.0.0.1", worker.wait_ready())))
     assert answers.keys() == KAFKA.keys()
     found = [f"{scene}: {each}" for scene, cells in answers.items() for each in wrong(scene, cells, KAFKA, DIFFERENT)]
     assert not found, "\n" + "\n".join(found)

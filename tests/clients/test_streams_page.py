@@ -6,8 +6,6 @@ import re
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from redbroker import RedBroker
 from redbroker.streams.operators.process import KeyContext
 from redbroker.streams.stream import Grouped, Stream
@@ -15,8 +13,6 @@ from redbroker.streams.table import GroupedTable, Table
 from redbroker.streams.windowed import Windowed
 from tests.clients.test_sdk_page import run
 from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
 
 PAGE = Path(__file__).parents[2] / "docs" / "streams.md"
 INTERNAL = {"changes", "is_by_clock", "is_versioned", "readable", "stream_type", "timer"}

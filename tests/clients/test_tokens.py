@@ -17,8 +17,6 @@ from tests.support.secure_clients import exchange
 from tests.support.secure_servers import Login
 from tests.support.tokens import AUDIENCE, NAME, Issuer
 
-pytestmark = pytest.mark.anyio
-
 LOAD_S = 4.5
 
 

@@ -153,20 +153,16 @@ def test_a_transaction_commits_although_one_of_its_topics_was_deleted(
 def test_transactions_follow_each_other_without_a_pause(topic: str) -> None:
     """Kafka's clients send a request again after 20 to 100 ms if the markers of the last transaction are missing."""
     count, port = 50, free_port()
-    with Server() as storage:
-        worker = WorkerProcess(storage.unix_url, http_port=str(port))
-        try:
-            bootstrap = f"127.0.0.1:{worker.wait_ready()}"
-            for client in FAST:
-                with CLIENTS[client](bootstrap, client) as producer:
-                    for _ in range(count):
-                        producer.begin()
-                        producer.send(topic, {0: client})
-                        producer.end(commit=True)
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as response:
-                lines = response.read().decode().splitlines()
-        finally:
-            worker.stop()
+    with Server() as storage, WorkerProcess(storage.unix_url, http_port=str(port)) as worker:
+        bootstrap = f"127.0.0.1:{worker.wait_ready()}"
+        for client in FAST:
+            with CLIENTS[client](bootstrap, client) as producer:
+                for _ in range(count):
+                    producer.begin()
+                    producer.send(topic, {0: client})
+                    producer.end(commit=True)
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as response:
+            lines = response.read().decode().splitlines()
     assert {line for line in lines if re.match(r"redbroker_requests_total.*(AddPart|EndTxn)", line)} == {
         f'redbroker_requests_total{{api="{api}",error="NONE"}} {count * len(FAST)}'
         for api in ("AddPartitionsToTxn", "EndTxn")

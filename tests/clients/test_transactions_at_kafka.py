@@ -35,22 +35,18 @@ def test_recorded_answers(kafka: SecureServers) -> None:
 
 
 def test_random_requests(kafka: SecureServers) -> None:
-    with Server() as storage:
-        worker = WorkerProcess(storage.unix_url)
-        try:
-            port = worker.wait_ready()
+    with Server() as storage, WorkerProcess(storage.unix_url) as worker:
+        port = worker.wait_ready()
 
-            async def run(seeds: Iterator[int]) -> None:
-                servers = client(kafka), WireClient("127.0.0.1", port)
-                for seed in seeds:
-                    different = await compare(servers, seed)
-                    assert not different, f"seed {seed}:\n" + "\n".join(different)
-                for each in servers:
-                    each.close()
+        async def run(seeds: Iterator[int]) -> None:
+            servers = client(kafka), WireClient("127.0.0.1", port)
+            for seed in seeds:
+                different = await compare(servers, seed)
+                assert not different, f"seed {seed}:\n" + "\n".join(different)
+            for each in servers:
+                each.close()
 
-            async def run_all() -> None:
-                await asyncio.gather(*(run(iter(SEEDS[at::AT_ONCE])) for at in range(AT_ONCE)))
+        async def run_all() -> None:
+            await asyncio.gather(*(run(iter(SEEDS[at::AT_ONCE])) for at in range(AT_ONCE)))
 
-            asyncio.run(run_all())
-        finally:
-            worker.stop()
+        asyncio.run(run_all())

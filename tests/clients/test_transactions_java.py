@@ -24,15 +24,6 @@ PARTITIONS = 2
 WORDS = ("tea", "milk", "salt")
 
 
-@pytest.fixture(scope="module")
-def jars() -> Path:
-    """The folder with Apache Kafka."""
-    found = apache_kafka.jars()
-    if isinstance(found, str):
-        pytest.skip(found)
-    return found
-
-
 def create(cluster: Cluster, *topics: str) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
     for future in admin.create_topics([NewTopic(name, PARTITIONS) for name in topics]).values():

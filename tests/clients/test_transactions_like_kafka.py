@@ -8,20 +8,19 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from tests.clients.transactions.answers import DIFFERENT, KAFKA, record, wrong
 from tests.support.servers import Server
 from tests.support.wire_client import WireClient
 from tests.support.worker_process import WorkerProcess
 
 
+@pytest.mark.timeout(300)
 def test_a_worker_answers_as_kafka_does() -> None:
     """One test, because the scenes wait for time-outs at the same time."""
-    with Server() as storage:
-        worker = WorkerProcess(storage.unix_url, group_initial_rebalance_delay_ms="0")
-        try:
-            answers = asyncio.run(record(WireClient("127.0.0.1", worker.wait_ready())))
-        finally:
-            worker.stop()
+    with Server() as storage, WorkerProcess(storage.unix_url, group_initial_rebalance_delay_ms="0") as worker:
+        answers = asyncio.run(record(WireClient("127.0.0.1", worker.wait_ready())))
     found = [f"{scene}: {each}" for scene in KAFKA for each in wrong(scene, answers[scene])]
     assert not found, "\n" + "\n".join(found)
 

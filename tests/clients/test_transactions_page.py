@@ -13,8 +13,6 @@ from tests.clients.test_sdk_page import ROOT, run
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
 
-pytestmark = pytest.mark.anyio
-
 
 async def records_of(topic: str, url: str, count: int) -> list[bytes]:
     async with Consumer(topic, storage=url, auto_offset_reset="earliest") as consumer:
@@ -26,8 +24,7 @@ async def records_of(topic: str, url: str, count: int) -> list[bytes]:
 
 async def test_the_examples_of_the_page_run(valkey: Server) -> None:
     url = f"{valkey.url}/7"
-    worker = WorkerProcess(url)
-    try:
+    with WorkerProcess(url) as worker:
         port = worker.wait_ready()
         loop, handler, *others = re.findall(
             r"^```python\n(.*?)^```", (ROOT / "docs" / "transactions.md").read_text(), re.M | re.S
@@ -47,5 +44,3 @@ async def test_the_examples_of_the_page_run(valkey: Server) -> None:
         for block in others:
             await run(block.replace("redis://localhost:6379", url), "transactions.md", names)
         assert set(await records_of("stock", url, 2)) == {b'{"id": 7, "cents": 500}', b"-1 tea"}
-    finally:
-        worker.stop()

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import orjson
-import pytest
 
 from examples.enrichment import Customer, Order, app
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_an_order_gets_its_customer() -> None:

@@ -12,8 +12,6 @@ from redbroker.engine.log.log import Append
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.anyio
-
 
 async def test_records_from_a_time_on_are_printed(valkey: Server, capsys: pytest.CaptureFixture[str]) -> None:
     async with Connection(valkey.unix_url) as connection:

@@ -7,8 +7,6 @@ import pytest
 from examples import shop
 from examples.shop import app, order
 
-pytestmark = pytest.mark.anyio
-
 
 async def test_orders_of_unknown_countries_become_dead_letters(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shop, "BREAK_S", 0)

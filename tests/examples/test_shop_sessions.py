@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
 from examples.shop_sessions import Click, app
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_a_visit_ends_after_half_an_hour_without_clicks() -> None:

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
 from examples.typed_service import Invoice, Order, app, banks_away, closed_accounts
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_orders_become_invoices_or_are_retried_or_dead_lettered() -> None:

@@ -14,8 +14,6 @@ from examples.web_service import web
 from redbroker.client.connection import Connection
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.fixture
 async def asked(valkey: Server) -> AsyncIterator[httpx.AsyncClient]:

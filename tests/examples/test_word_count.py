@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from examples.word_count import count
 from tests.support.servers import Server
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_a_second_run_adds_to_the_first(valkey: Server) -> None:

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
 from examples.worker_pool import app, balances, jobs
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_jobs_of_one_account_never_run_at_the_same_time() -> None:

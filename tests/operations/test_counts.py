@@ -58,7 +58,6 @@ def test_lists_count_records(storage: Server) -> None:
     assert "4 records" in command("topic", "trim", "orders.dlq", "--before", "16", "--dry-run").out
 
 
-@pytest.mark.anyio
 async def test_records_that_wait_for_a_retry(storage: Server) -> None:
     await fill(storage, "orders.bill.retry-1", attempt="1", origin="orders/0/99/1000", group="bill", due_ms="123456")
     async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
@@ -68,7 +67,6 @@ async def test_records_that_wait_for_a_retry(storage: Server) -> None:
             assert [(each.group, each.records, each.next_ms) for each in found] == [("bill", left, 123456)] * (left > 0)
 
 
-@pytest.mark.anyio
 async def test_the_last_records_of_a_topic(storage: Server) -> None:
     await fill(storage, "orders")
     async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:

@@ -88,7 +88,6 @@ def test_producers_are_slowed_down_where_the_arithmetic_expects_it() -> None:
     assert Settings().memory_throttle_share == FILLED_SHARE
 
 
-@pytest.mark.anyio
 @pytest.mark.parametrize("batch_bytes", [300, 1_024, 16_384, 102_400])
 async def test_redis_needs_the_memory_that_is_calculated(redis7: Server, batch_bytes: int) -> None:
     """Batches of one size could need up to 25% more, because jemalloc rounds up; so these have different ones."""
@@ -105,6 +104,7 @@ async def test_redis_needs_the_memory_that_is_calculated(redis7: Server, batch_b
                 results = await engine.log.append(appends, acks=1, timeout_ms=10_000)
                 assert all(isinstance(result, Appended) for result in results)
         await until(lambda: redis7.info("connected_clients") == "1")
+        redis7.commands(("SLOWLOG", "RESET"), ("CONFIG", "RESETSTAT"))  # a busy machine fills the log of slow commands
         return int(redis7.info("used_memory"))
 
     before = await append(batches[:10])

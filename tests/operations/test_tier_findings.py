@@ -18,8 +18,6 @@ from tests.support.s3 import S3Server
 from tests.support.servers import Server
 from tests.support.tiered import TIERED, copy, put, tiered_engine
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.fixture
 async def engine(valkey: Any, tmp_path: Path) -> AsyncIterator[Engine]:

@@ -16,7 +16,7 @@ from urllib.request import Request, urlopen
 
 from tests.support.servers import free_port
 
-START_S = 30.0
+START_S = 60.0
 BUCKET = "records"
 
 

@@ -1,4 +1,4 @@
-"""A worker in its own process: `WorkerProcess`."""
+"""Workers in their own processes: `WorkerProcess` for one, `running_workers` for several."""
 
 from __future__ import annotations
 
@@ -8,14 +8,18 @@ import subprocess
 import sys
 import tempfile
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-START_S = 30
+from examples.processes import Process, stop_all
+
+START_S = 60.0
 READY = re.compile(r"^ready\s+kafka (\S+):(\d+)", re.MULTILINE)
 
 
 class WorkerProcess:
-    """A process of `redbroker worker`. Unless `settings` has listeners, it takes a free port."""
+    """A process of `redbroker worker`. Unless `settings` has listeners, it takes a free port. `with` stops it."""
 
     def __init__(self, storage_url: str, **settings: str) -> None:
         settings = {"num_partitions": "4", **settings}
@@ -31,6 +35,12 @@ class WorkerProcess:
             text=True,
             env=os.environ | {f"REDBROKER_{name.upper()}": value for name, value in settings.items()},
         )
+
+    def __enter__(self) -> WorkerProcess:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
 
     def wait_ready(self) -> int:
         """Wait until clients can connect, and return the Kafka port."""
@@ -62,3 +72,19 @@ class WorkerProcess:
         assert self.process.stdout is not None
         self.process.stdout.close()
         self._log.close()
+
+
+@contextmanager
+def running_workers(storage_url: str, count: int = 2) -> Iterator[list[Process]]:
+    """Workers that are ready, in the order of their node ids. Those in the list are stopped after the block."""
+    workers: list[Process] = []
+    try:
+        workers.extend(Process("worker", "--storage", storage_url, "--port", "0") for _ in range(count))
+        yield workers
+    finally:
+        stop_all(workers)
+
+
+def addresses_of(workers: list[Process]) -> str:
+    """The value for `bootstrap.servers`."""
+    return ",".join(worker.address for worker in workers)

@@ -12,11 +12,12 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from examples.clients import QUIET
-from examples.processes import Process, stop_all
+from examples.processes import Process
 from tests.clients.conftest import Cluster
 from tests.clients.groups import PARTITIONS, SESSION_MS, Scene, a_scene
 from tests.support.group_members import Member
 from tests.support.servers import Server
+from tests.support.worker_process import running_workers
 
 pytestmark = pytest.mark.system
 
@@ -25,22 +26,15 @@ GAP_S = 2.0
 
 
 @contextmanager
-def two_workers(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Cluster, list[Process]]]:
+def impatient_workers(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Cluster, list[Process]]]:
     """Two workers with a short worker_timeout_ms."""
     monkeypatch.setenv("REDBROKER_GROUP_MIN_SESSION_TIMEOUT_MS", "1000")
     monkeypatch.setenv("REDBROKER_WORKER_HEARTBEAT_MS", "200")
     monkeypatch.setenv("REDBROKER_WORKER_TIMEOUT_MS", "800")
     monkeypatch.setenv("REDBROKER_GROUP_CONSUMER_HEARTBEAT_INTERVAL_MS", "300")
     monkeypatch.setenv("REDBROKER_GROUP_CONSUMER_SESSION_TIMEOUT_MS", str(SESSION_MS))
-    processes: list[Process] = []
-    with Server() as storage:
-        try:
-            for _ in range(2):
-                processes += [Process("worker", "--storage", storage.unix_url, "--port", "0")]
-            ports = tuple(int(each.address.rpartition(":")[2]) for each in processes)
-            yield Cluster(storage.unix_url, ports), processes
-        finally:
-            stop_all(processes)
+    with Server() as storage, running_workers(storage.unix_url) as workers:
+        yield Cluster(storage.unix_url, tuple(int(each.address.rpartition(":")[2]) for each in workers)), workers
 
 
 def described(scene: Scene) -> Any:
@@ -74,7 +68,7 @@ def test_a_killed_coordinator_costs_no_rebalance_and_no_record(
     monkeypatch: pytest.MonkeyPatch, client: str, protocol: str
 ) -> None:
     with (
-        two_workers(monkeypatch) as (cluster, workers),
+        impatient_workers(monkeypatch) as (cluster, workers),
         a_scene(cluster, client, "orders", protocol=protocol) as scene,
     ):
         members = [scene.join() for _ in range(3)]

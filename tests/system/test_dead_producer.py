@@ -8,9 +8,9 @@ import pytest
 from confluent_kafka import Consumer, Producer
 
 from examples.clients import QUIET, create_topic
-from examples.processes import Process, stop_all
 from redbroker.engine.cluster.rendezvous import Rendezvous, Worker
 from tests.support.servers import Server
+from tests.support.worker_process import addresses_of, running_workers
 
 pytestmark = pytest.mark.system
 
@@ -20,11 +20,10 @@ LIMIT_S = 15.0
 
 
 def test_consumers_continue_after_a_producer_and_its_coordinator_have_died(valkey: Server) -> None:
-    workers = [Process("worker", "--storage", valkey.url, "--port", "0") for _ in range(2)]
-    servers = {"bootstrap.servers": ",".join(each.address for each in workers)}
     coordinators = Rendezvous(Worker(number, "h", 1) for number in range(2))
     name = next(name for name in map(str, range(100)) if coordinators.owner(name).node_id == 0)
-    try:
+    with running_workers(valkey.url) as workers:
+        servers = {"bootstrap.servers": addresses_of(workers)}
         create_topic(servers["bootstrap.servers"], "orders", 1)
         timeout = {"transactional.id": name, "transaction.timeout.ms": int(TIMEOUT_S * 1000)}
         producer = Producer(servers | timeout, logger=QUIET)
@@ -47,5 +46,3 @@ def test_consumers_continue_after_a_producer_and_its_coordinator_have_died(valke
         assert message is not None and message.value() == b"after it"
         print(f"consumers waited for {took_s:.1f} s")
         assert took_s < TIMEOUT_S + LIMIT_S
-    finally:
-        stop_all(workers)

@@ -13,7 +13,7 @@ from redbroker.types import portions
 from tests.support.clusters import Cluster
 from tests.support.servers import wait_until
 
-pytestmark = [pytest.mark.anyio, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 JOBS, AT_ONCE = 10_000, 500
 

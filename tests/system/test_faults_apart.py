@@ -89,13 +89,11 @@ def test_an_isolated_master_is_replaced_and_still_considers_itself_a_master(tmp_
 
 
 @pytest.mark.long  # it checks the harness
-@pytest.mark.anyio
 async def test_acks_one_loses_records_of_a_master_in_a_minority(tmp_path: Path) -> None:
     verdict = await left_in_a_minority(tmp_path / "history.jsonl", acks=1)
     assert verdict.fatal()["lost-write"] == BURST
 
 
-@pytest.mark.anyio
 async def test_acks_all_acknowledges_nothing_in_a_minority(tmp_path: Path) -> None:
     verdict = await left_in_a_minority(tmp_path / "history.jsonl", acks=-1)
     assert not verdict.findings

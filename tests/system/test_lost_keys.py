@@ -16,8 +16,6 @@ from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.fixture
 async def engine(valkey: Server) -> AsyncIterator[Engine]:

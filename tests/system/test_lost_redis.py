@@ -105,8 +105,7 @@ def test_kafka_clients_continue_after_redis_was_lost(redis: Server, bucket: str)
     assert result.code == 0, result.err
     assert result.json["topics"] == [{"topic": "t", "partitions": 2, "records": RECORDS, "lost": 0, "kept": 0}]
 
-    worker = WorkerProcess(redis.url, **how)
-    try:
+    with WorkerProcess(redis.url, **how) as worker:
         port = worker.wait_ready()
         produce(port, range(RECORDS, RECORDS + LATER))
         reader = consumer(port, "other")
@@ -119,15 +118,12 @@ def test_kafka_clients_continue_after_redis_was_lost(redis: Server, bucket: str)
         again.subscribe(["t"])
         assert sorted([*before, *values(again, RECORDS + LATER - len(before))]) == list(range(RECORDS + LATER))
         again.close()
-    finally:
-        worker.stop()
 
 
 def test_workers_and_clients_may_run_on_while_redis_is_restored(redis: Server, tmp_path: Path) -> None:
     """Their topics are not created again meanwhile, and their groups do not begin without offsets."""
     bucket = f"file://{tmp_path}/bucket"
-    worker = WorkerProcess(redis.url, tier_url=bucket, tier_upload_ms="100", tier_object_bytes="10000")
-    try:
+    with WorkerProcess(redis.url, tier_url=bucket, tier_upload_ms="100", tier_object_bytes="10000") as worker:
         address = {"bootstrap.servers": f"127.0.0.1:{worker.wait_ready()}"}
         admin = AdminClient(address)
         [created] = admin.create_topics([NewTopic("t", 1, config=LOCAL_NOTHING)]).values()
@@ -158,5 +154,3 @@ def test_workers_and_clients_may_run_on_while_redis_is_restored(redis: Server, t
         assert producer.flush(30) == 0
         assert values(reader, 100) == list(range(100, 200))
         reader.close()
-    finally:
-        worker.stop()

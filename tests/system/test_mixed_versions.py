@@ -12,9 +12,9 @@ from confluent_kafka.admin import AdminClient
 
 from examples.clients import QUIET, create_topic
 from examples.load import Load
-from examples.processes import Process, stop_all
 from tests.support.later_version import lost_in, update
 from tests.support.servers import Server
+from tests.support.worker_process import addresses_of, running_workers
 from tests.system.faults.checker import Policy
 from tests.system.faults.rolling import roll
 from tests.system.faults.run import Plan, run
@@ -66,11 +66,8 @@ def test_the_name_of_a_missing_version_is_in_the_error() -> None:
 
 def test_workers_keep_what_a_later_version_has_stored(valkey: Server) -> None:
     """A consumer works through all of it, while others join and leave, and workers are replaced."""
-    words = ("worker", "--storage", valkey.url, "--port", "0")
-    processes = [Process(*words)]
-    try:
-        processes.append(Process(*words))
-        addresses = ",".join(each.address for each in processes)
+    with running_workers(valkey.url) as processes:
+        addresses = addresses_of(processes)
         create_topic(addresses, "orders", 2)
         with Load(addresses, "more", 2) as load:
             load.wait_received(200)
@@ -89,5 +86,3 @@ def test_workers_keep_what_a_later_version_has_stored(valkey: Server) -> None:
         assert (load.lost, load.errors, load.producer.errors) == (0, [], [])
         known = AdminClient({"bootstrap.servers": processes[1].address}, logger=QUIET).list_topics(timeout=20)
         assert {"orders", "more"} <= set(known.topics)
-    finally:
-        stop_all(processes)

@@ -23,7 +23,7 @@ from tests.support.storages import Load, opened
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
 
-pytestmark = [pytest.mark.anyio, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 TAIL = b"rb:{one:0}:tail"
 RECOVERY_S = 15

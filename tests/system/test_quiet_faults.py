@@ -16,9 +16,11 @@ from redbroker.engine.log.log import Append, Appended, Read
 from redbroker.errors import KafkaError
 from redbroker.wire.records import Record, build_batch
 from tests.support.clusters import Cluster
+from tests.support.engines import engine_on
 from tests.support.storages import on_masters
+from tests.support.waiting import until
 
-pytestmark = [pytest.mark.anyio, pytest.mark.system]
+pytestmark = pytest.mark.system
 PARTITIONS = 12
 FAULT_S = 2.5
 
@@ -26,9 +28,10 @@ FAULT_S = 2.5
 async def test_no_unretrieved_exception_when_two_masters_die_under_load(cluster: Cluster) -> None:
     complaints: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: complaints.append(context))
+    async with engine_on(cluster) as patient:
+        topic = await patient.topics.create("t", PARTITIONS)
     settings = Settings(storage_url=cluster.url, storage_retry_ms=100, storage_timeout_ms=1_000, memory_check_ms=100)
     async with Engine.open(settings) as engine:
-        topic = await engine.topics.create("t", PARTITIONS)
         batch = build_batch([Record(0, 1000, b"k", bytes(100), [])])
         entries = [Append.of(topic, number, batch) for number in range(PARTITIONS)]
         stored = rejected = 0
@@ -58,14 +61,13 @@ async def test_no_unretrieved_exception_when_two_masters_die_under_load(cluster:
                         await engine.log.bounds([(topic, number) for number in range(PARTITIONS)])
 
         work = [asyncio.create_task(each) for each in (append(-1), append(1), read(), read(), hurried())]
-        await asyncio.sleep(0.5)
-        assert stored
+        await until(lambda: stored > 100 * PARTITIONS)
         for slot in (0, 16_383):
             cluster.master_of(slot).kill()
+        await until(lambda: rejected)
         await asyncio.sleep(FAULT_S)
         ends = time.monotonic()
         await asyncio.gather(*work)
-        assert rejected
     gc.collect()
     await asyncio.sleep(0)
     assert [context["message"] for context in complaints] == []

@@ -13,7 +13,6 @@ from redbroker.client.app.testing import ManualClock, MemoryConnection
 from redbroker.config import Settings
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
 OLD, NEW = 20, 100
 """The new log is longer than the old one at once, so that an old position exists in it."""
 

@@ -17,6 +17,7 @@ from tests.support.clusters import Cluster
 from tests.support.command import command
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import until
+from tests.support.worker_process import running_workers
 
 pytestmark = pytest.mark.system
 
@@ -101,9 +102,7 @@ def url(nodes: list[Server], kind: str) -> str:
 def test_the_printed_rights_are_enough(nodes: list[Server], monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in OFTEN.items():
         monkeypatch.setenv(name, value)
-    workers: list[Process] = []
-    try:
-        workers += [Process("worker", "--storage", url(nodes, "worker"), "--port", "0") for _ in range(2)]
+    with running_workers(url(nodes, "worker")) as workers:
         use_kafka_port(workers[0].address, nodes)
         asyncio.run(use_app(url(nodes, "app")))
         for words in (["topic", "list"], ["topic", "describe", "compacted"], ["group", "list"], ["lag"], ["doctor"]):
@@ -111,8 +110,6 @@ def test_the_printed_rights_are_enough(nodes: list[Server], monkeypatch: pytest.
         assert command("topic", "delete", "compacted", "--yes", "--storage", url(nodes, "worker")).code == 0
         workers[0].stop()
         time.sleep(0.5)  # the other worker deletes the topic's logs
-    finally:
-        stop_all(workers)
     assert [entry for node in nodes for entry in node.command("ACL", "LOG")] == []
 
 

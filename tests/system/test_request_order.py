@@ -28,8 +28,6 @@ from redbroker.engine import Engine
 from tests.support.raw import connected, framed
 from tests.support.worker import a_batch, only, request_frame, response_of
 
-pytestmark = pytest.mark.anyio
-
 Asked = tuple[Api, int, dict[str, Any]]
 TOPIC = 2  # resource type in DescribeConfigs
 EARLIEST, LATEST = -2, -1

@@ -25,8 +25,9 @@ from redbroker.errors import KafkaError
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.servers import Server, wait_until
+from tests.support.worker_process import running_workers
 
-pytestmark = [pytest.mark.system, pytest.mark.anyio]
+pytestmark = pytest.mark.system
 
 KEYS = 500
 BATCHES, PER_BATCH = 600, 20
@@ -206,11 +207,8 @@ async def test_producers_faster_than_retention_are_slowed_down_without_errors(of
     with Server("--maxmemory", "40mb") as small:
         async with Engine.open(Settings(storage_url=small.url)) as engine:
             await engine.topics.create("flood", 2, {"retention.ms": "1500"})
-        worker = await asyncio.to_thread(Process, "worker", "--storage", small.url, "--port", "0")
-        try:
+        with running_workers(small.url, 1) as [worker]:
             throttled, failed, most = await asyncio.to_thread(flood, worker.address, small)
-        finally:
-            stop_all([worker])
     assert not failed
     assert throttled, "it was never throttled"
     assert most < 50_000_000

@@ -25,12 +25,13 @@ from prometheus_client import CollectorRegistry
 from redbroker import Consumer, Context, DeliveryError, Producer, RedBroker, Retry
 from redbroker.client.connection import Connection
 from redbroker.client.types import ConsumerRecord
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode
 from redbroker.types import TopicPartition
+from tests.support.errors import raises_code
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.anyio, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).parents[2]
 WORK = TopicPartition("work", 0)
@@ -409,9 +410,8 @@ async def test_a_commit_without_a_reply_raises_a_commit_error(silent: Server) ->
         await until(lambda: seen == [0])
         silent.stop()
         await asyncio.sleep(2)
-        with pytest.raises(KafkaError, match="default_api_timeout_ms") as late:
+        with raises_code(ErrorCode.REQUEST_TIMED_OUT, match="default_api_timeout_ms"):
             await app.running[0].consumer.commit({WORK: 1})
-        assert late.value.code is ErrorCode.REQUEST_TIMED_OUT
         silent.cont()
         assert app.failure is None
         await app.send("work", 1)

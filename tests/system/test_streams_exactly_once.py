@@ -24,8 +24,6 @@ from tests.support.stream_process import a_process, counts, word_count
 from tests.support.unreliable import Unreliable
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 WORDS = list("abcdefghijklmnopqrst")
 
 

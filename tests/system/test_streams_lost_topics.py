@@ -4,14 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from redbroker import RedBroker
 from tests.support.servers import Server
 from tests.support.stream_process import counts
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 WORDS = [f"word{number}" for number in range(20)]
 

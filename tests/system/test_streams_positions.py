@@ -12,8 +12,6 @@ from tests.support.servers import Server
 from tests.support.truncation import save_log, truncate_log
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 IN = TopicPartition("in", 0)
 
 

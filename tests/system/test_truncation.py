@@ -15,8 +15,8 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from examples.processes import Process, stop_all
 from tests.support.servers import Server, free_port, started, wait_until
+from tests.support.worker_process import addresses_of, running_workers
 
 pytestmark = pytest.mark.system
 
@@ -70,11 +70,8 @@ def lagging_pair() -> Iterator[Pair]:
     replica = Server("--replicaof", f"127.0.0.1 {master.port}")
     with started([master, replica]):
         wait_until(lambda: "state=online" in master.info("slave0"), what="replica connects")
-        storage = f"redis://{master.address},{replica.address}"
-        workers: list[Process] = []
-        try:
-            workers += [Process("worker", "--storage", storage, "--port", "0") for _ in range(2)]
-            address = ",".join(worker.address for worker in workers)
+        with running_workers(f"redis://{master.address},{replica.address}") as workers:
+            address = addresses_of(workers)
             admin = AdminClient({"bootstrap.servers": address})
             admin.create_topics([NewTopic("cut", 1, 1, config={"min.insync.replicas": "1"})])["cut"].result(15)
             produce(address, KEPT)
@@ -82,8 +79,6 @@ def lagging_pair() -> Iterator[Pair]:
             replica.command("REPLICAOF", "127.0.0.1", free_port())  # it receives no more records until it is promoted
             produce(address, DOOMED)
             yield Pair(address, master, replica)
-        finally:
-            stop_all(workers)
 
 
 def test_a_consumer_of_lost_records_seeks_back_and_skips_nothing() -> None:

@@ -15,7 +15,7 @@ from redbroker.engine.log.log import Append, Appended
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server, redis_binary, started, valkey_binary, wait_until
 
-pytestmark = [pytest.mark.anyio, pytest.mark.system]
+pytestmark = pytest.mark.system
 OLD_MS = 3_600_000
 
 

@@ -27,8 +27,6 @@ from redbroker.wire.records import Record, build_batch, iter_records, read_heade
 from tests.support.log_transactions import LogWriter, read_committed
 from tests.support.storages import on_masters
 
-pytestmark = pytest.mark.anyio
-
 Row = tuple[int, bytes, bytes | None]
 
 

@@ -6,8 +6,6 @@ import asyncio
 import time
 from typing import Any
 
-import pytest
-
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
@@ -15,8 +13,6 @@ from redbroker.engine.log.log import Append
 from redbroker.engine.slots import key_slot
 from redbroker.wire.records import Record, build_batch
 from tests.support.clusters import a_cluster
-
-pytestmark = pytest.mark.anyio
 
 
 async def put(engine: Engine, topic: Topic, count: int, partition: int = 0) -> None:

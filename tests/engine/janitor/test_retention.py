@@ -23,8 +23,6 @@ from tests.support import tiered
 from tests.support.storages import on_masters
 from tests.support.tiered import LOCAL_NOTHING, TIERED, clean, copy, in_bucket, local_range, read_all, tiered_engine
 
-pytestmark = pytest.mark.anyio
-
 HOUR_MS = 3_600_000
 
 

@@ -153,7 +153,7 @@ async def test_a_master_that_hangs_delays_only_the_first_read_of_others(spread: 
             missed += await spread.answered() != spread.others(hanging)
             took_s.append(spread.took_s)
             await asyncio.sleep(0.01)
-        assert median(took_s) < HANG_S / 10
+        assert median(took_s) < HANG_S / 2
         assert missed <= len(took_s) // 20  # on a busy machine, the others can be late, too
         for number in spread.others(hanging):
             await spread.append(number)

@@ -16,10 +16,9 @@ from redbroker.engine.tier import bucket as module
 from redbroker.engine.tier.bucket import Bucket, MissingObject
 from redbroker.errors import ErrorCode, KafkaError
 from tests.support.bad_bucket import BadBucket, Fault
+from tests.support.errors import raises_code
 from tests.support.s3 import S3Server
 from tests.support.servers import wait_until
-
-pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture(params=["folder", "s3"])
@@ -65,10 +64,9 @@ async def test_other_users_cannot_read_the_records_in_a_folder(
 
 async def test_a_range_behind_the_end_is_an_error_and_no_missing_object(bucket: Bucket) -> None:
     await bucket.put("log/1", b"123")
-    with pytest.raises(KafkaError) as caught:
+    with raises_code(ErrorCode.KAFKA_STORAGE_ERROR) as caught:
         await bucket.get("log/1", 3, 5)
     assert type(caught.value) is KafkaError
-    assert caught.value.code is ErrorCode.KAFKA_STORAGE_ERROR
 
 
 async def test_a_missing_object_has_its_own_error(bucket: Bucket) -> None:

@@ -22,8 +22,6 @@ from tests.support.tiered import (
     read_all,
 )  # fmt: skip
 
-pytestmark = pytest.mark.anyio
-
 
 async def a_topic(engine: Engine, configs: dict[str, str] = LOCAL_NOTHING) -> tuple[Topic, list[str]]:
     """A topic with 100 records in the bucket, and the paths of its objects."""

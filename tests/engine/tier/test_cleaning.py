@@ -21,8 +21,6 @@ from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, clean, copy, in_bucket, local_range, put, read_all, tiered_engine
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.fixture(params=["folder", "s3", "redis cluster"])
 async def engine(request: Any, tmp_path: Path) -> AsyncIterator[Engine]:

@@ -13,8 +13,6 @@ from redbroker.engine.tier.objects import LogObject
 from redbroker.errors import ErrorCode, KafkaError
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copy, local_range, put, read_all, tiered_engine
 
-pytestmark = pytest.mark.anyio
-
 
 async def names(engine: Engine, topic: Topic, key: str = "objects") -> list[LogObject]:
     """The objects that Redis lists, or those that will be deleted (`waste`)."""

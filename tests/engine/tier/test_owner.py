@@ -18,7 +18,6 @@ from redbroker.engine.tier.bucket import Bucket
 from redbroker.engine.tier.owner import Owner
 from tests.support.tiered import TIERED, copy, local_range, put, tiered_engine
 
-pytestmark = pytest.mark.anyio
 KEYS = MetaKeys("rb")
 
 

@@ -18,8 +18,6 @@ from tests.support.servers import Server
 from tests.support.slow_link import slow_link
 from tests.support.tiered import LOCAL_NOTHING, copy, local_range, put, read_all, tiered_engine
 
-pytestmark = pytest.mark.anyio
-
 
 class Slow:
     """Counts the requests to the bucket, and delays each."""

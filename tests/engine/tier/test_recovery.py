@@ -48,7 +48,6 @@ from tests.support.tiered import (
     write_snapshot,
 )
 
-pytestmark = pytest.mark.anyio
 P0 = TopicPartition("t", 0)
 
 

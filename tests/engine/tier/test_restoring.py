@@ -19,6 +19,7 @@ from redbroker.engine.tier.snapshots import Logged
 from redbroker.engine.tier.status import TierStatus, tier_status
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import TopicPartition
+from tests.support.errors import raises_code
 from tests.support.tiered import (
     LOCAL_NOTHING,
     TIERED,
@@ -30,8 +31,6 @@ from tests.support.tiered import (
     write_snapshot,
 )
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 
 async def lose(engine: Engine, topic: Topic, *names: str) -> None:
@@ -201,9 +200,8 @@ async def test_an_app_lets_a_worker_restore_a_partition(engine: Engine, valkey: 
     await copy(engine, topic)
     await lose(engine, topic)
     async with Engine.open(Settings(storage_url=valkey.url)) as app:
-        with pytest.raises(KafkaError, match="restores it now") as failure:
+        with raises_code(ErrorCode.KAFKA_STORAGE_ERROR, match="restores it now"):
             await local_range(app, topic)
-        assert failure.value.code is ErrorCode.KAFKA_STORAGE_ERROR
         state = engine.log.partitions.get(topic, 0).keys.state
         await until(lambda: app.storage.call(state, "HGET", state, "id"))
         assert len(await read_all(app, topic)) > 80

@@ -15,7 +15,6 @@ from redbroker.engine.tier.snapshots import DAY_MS, HOUR_MS, Snapshot, Snapshots
 from redbroker.errors import KafkaError
 from tests.support.tiered import TIERED, put, snapshots, tiered_engine
 
-pytestmark = pytest.mark.anyio
 NOW_MS = 1_800_000_000_000
 
 

@@ -17,8 +17,6 @@ from redbroker.wire.log_object import HEAD_BYTES
 from redbroker.wire.records import Record, build_batch
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copy, put
 
-pytestmark = pytest.mark.anyio
-
 MIB = 1024 * 1024
 
 

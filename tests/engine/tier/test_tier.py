@@ -22,8 +22,6 @@ from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copy, local_range, put, read_all, tiered_engine
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 async def test_each_record_is_read_once_from_the_bucket_or_from_redis(engine: Engine) -> None:
     topic = await engine.topics.create("t", configs=LOCAL_NOTHING)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -32,12 +33,11 @@ from redbroker.operations.mirror.status import status
 from redbroker.types import TopicPartition
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server
+from tests.support.signs import until_called
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
 from tests.support.whole_log import read_all
 from tests.support.worker_process import WorkerProcess
-
-pytestmark = pytest.mark.anyio
 
 
 class Kafka:
@@ -160,8 +160,7 @@ async def test_a_finished_mirror_has_the_same_records_offsets_and_configs(
 
     for _ in range(2):  # the second time, all topics are finished
         assert (await finish(valkey, running_kafka)).finished == {"old", "orders", "paid"}
-    worker = WorkerProcess(valkey.unix_url)
-    try:
+    with WorkerProcess(valkey.unix_url) as worker:
         port = worker.wait_ready()
         copied = read_all(port, "orders", "paid", "old")
         assert copied == read_all(running_kafka.port, "orders", "paid", "old")
@@ -171,8 +170,6 @@ async def test_a_finished_mirror_has_the_same_records_offsets_and_configs(
         producer.produce("orders", b"new", partition=2)
         assert producer.flush(10) == 0
         assert read_all(port, "orders").records["orders", 2][-1][0] == 10
-    finally:
-        worker.stop()
     async with Engine.open(Settings(storage_url=valkey.unix_url)) as here:
         configs = dict(here.topics.all()["orders"].configs)
         assert configs.pop("mirror.source").startswith(f"finished {running_kafka.address} ")
@@ -190,8 +187,7 @@ async def test_producers_wait_until_the_mirror_is_finished(
     running_kafka: Kafka, there: Engine, here: Engine, valkey: Server
 ) -> None:
     await put(there, await there.topics.create("orders", 1))
-    worker = WorkerProcess(valkey.unix_url)
-    try:
+    with WorkerProcess(valkey.unix_url) as worker:
         async with following(here, running_kafka):
             await until(lambda: reaches(here, "orders", [1]))
             producer = Producer({"bootstrap.servers": f"127.0.0.1:{worker.wait_ready()}", "linger.ms": 0})
@@ -210,8 +206,6 @@ async def test_producers_wait_until_the_mirror_is_finished(
         await finish(valkey, running_kafka)
         assert await asyncio.to_thread(producer.flush, 20) == 0
         assert errors == [None] * 20
-    finally:
-        worker.stop()
 
 
 async def is_aborted(producer: TransactionalProducer) -> bool:
@@ -267,8 +261,7 @@ async def test_offsets_are_copied_until_a_consumer_joins_here(
         for offset in (10, 40, 20):  # also backwards
             await there.offsets.commit("billing", [Commit("orders", 0, offset)])
             await until(lambda offset=offset: committed(offset))
-        worker = WorkerProcess(valkey.unix_url)
-        try:
+        with WorkerProcess(valkey.unix_url) as worker:
             address = f"127.0.0.1:{worker.wait_ready()}"
             consumer = Consumer({"bootstrap.servers": address, "group.id": "billing", "enable.auto.commit": False})
             consumer.subscribe(["orders"])
@@ -280,8 +273,6 @@ async def test_offsets_are_copied_until_a_consumer_joins_here(
             at = ConfluentPartition("orders", 0, 50)  # without joining the group
             await asyncio.to_thread(consumer.commit, offsets=[at], asynchronous=False)
             consumer.close()
-        finally:
-            worker.stop()
         for group in ("billing", "flink"):
             await there.offsets.commit(group, [Commit("orders", 0, 90)])
         await there.offsets.commit("mails", [Commit("orders", 0, 1_000)])  # Kafka's clients may do that
@@ -297,7 +288,7 @@ async def test_offsets_are_copied_until_a_consumer_joins_here(
 
 
 async def test_a_mirror_waits_for_kafka_and_for_redis(
-    running_kafka: Kafka, there: Engine, here: Engine, valkey: Server
+    running_kafka: Kafka, there: Engine, here: Engine, valkey: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
     orders = await there.topics.create("orders", 1)
     await put(there, orders)
@@ -309,8 +300,9 @@ async def test_a_mirror_waits_for_kafka_and_for_redis(
         running_kafka.start(running_kafka.port)
         await until(lambda: reaches(here, "orders", [6]), 20)
         valkey.command("CONFIG", "SET", "maxmemory", "1")
+        caplog.clear()
         await put(there, orders, 0, 5)
-        await asyncio.sleep(0.5)
+        await until(lambda: re.search(r"waits: .*(?i:memory|full)", caplog.text))
         valkey.command("CONFIG", "SET", "maxmemory", "0")
         await until(lambda: reaches(here, "orders", [11]))
 
@@ -379,11 +371,8 @@ async def test_nothing_is_skipped_after_an_error(
                 await put(there, orders, partition, 10)
             await asyncio.sleep(0.05)
         await until(lambda: reaches(here, "orders", [100] * 3), 20)
-    worker = WorkerProcess(valkey.unix_url)
-    try:
+    with WorkerProcess(valkey.unix_url) as worker:
         assert read_all(worker.wait_ready(), "orders") == read_all(running_kafka.port, "orders")
-    finally:
-        worker.stop()
 
 
 async def test_a_topic_that_is_created_again_in_kafka_is_not_mixed_with_the_old_one(
@@ -496,7 +485,7 @@ async def test_groups_of_a_finished_topic_can_stay_in_kafka(
     await there.offsets.commit("billing", [Commit("orders", 0, 1)])
     async with following(here, running_kafka):
         await until(lambda: "the last 5 of orders:1" in caplog.text)
-        await asyncio.sleep(0.5)
+        await until_called(Mirror, "refresh")
     assert [each.offset for each in (await here.offsets.fetch("billing")).values()] == [7]
     assert "delete" not in caplog.text
 
@@ -537,7 +526,7 @@ async def test_another_mirror_continues_at_once_when_finish_is_interrupted(
         await writer.begin()
         await writer.write(orders, 0, b"a")
         finishing = asyncio.create_task(finish(valkey, running_kafka))  # waits for the transaction
-        await asyncio.sleep(1)
+        await until(lambda: not mirror.topics)
         await put(there, orders)
         finishing.cancel()
         await asyncio.wait([finishing])
@@ -656,8 +645,5 @@ async def test_two_mirrors_that_are_killed_again_and_again_copy_each_record_once
         each.kill()
         each.wait()
     await finish(valkey, running_kafka)
-    worker = WorkerProcess(valkey.unix_url)
-    try:
+    with WorkerProcess(valkey.unix_url) as worker:
         assert read_all(worker.wait_ready(), "orders") == read_all(running_kafka.port, "orders")
-    finally:
-        worker.stop()

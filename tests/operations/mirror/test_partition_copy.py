@@ -13,9 +13,9 @@ from redbroker.engine.log.log import Read, ReadResult
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.mirror.partition_copy import PartitionCopy
 from redbroker.wire.records import Record, iter_records, read_header
+from tests.support.errors import raises_code
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.anyio
 FAR = 5_000_000_000
 """More than a batch can skip."""
 
@@ -60,9 +60,8 @@ async def test_only_the_newest_claim_can_append(engine: Engine) -> None:
     await old.claim()
     await old.store([Record(0, 1, None, b"a")])
     await new.claim()
-    with pytest.raises(KafkaError) as rejected:
+    with raises_code(ErrorCode.INVALID_PRODUCER_EPOCH):
         await old.store([Record(1, 1, None, b"b")])
-    assert rejected.value.code is ErrorCode.INVALID_PRODUCER_EPOCH
     with pytest.raises(KafkaError, match="another mirror"):
         await old.claim()
     await new.store([Record(1, 1, None, b"b")])
