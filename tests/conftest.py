@@ -1,4 +1,4 @@
-"""Fixtures that every test may use: one event loop flavour, and real servers shared by a session.
+"""Fixtures that every test may use: one event loop flavour, and real servers shared by a session or a module.
 
 `valkey` and `redis7` are flushed before each test. `cluster` (three masters, three replicas) and `quorum` (a master,
 two replicas, three voters) are healed and flushed.
@@ -10,14 +10,19 @@ from __future__ import annotations
 import gc
 import signal
 from collections.abc import Iterator
+from typing import Any
 
 import hypothesis
 import pytest
+from xdist.scheduler import LoadFileScheduling
 
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.quorum import Quorum, a_quorum
 from tests.support.s3 import S3Server
 from tests.support.servers import Server, redis_binary
+
+TOGETHER = ("tests/console/", "tests/engine/tier/")  # Chromium, and the S3 server
+SHORT = ("tests/broker/api/", "tests/machines/", "tests/security/", "tests/wire/")
 
 hypothesis.settings.register_profile("steady", deadline=None)  # a busy machine makes no test fail
 hypothesis.settings.register_profile("long", deadline=None, max_examples=1_500)  # --hypothesis-profile=long
@@ -38,6 +43,24 @@ def pytest_collection() -> Iterator[None]:
     finally:
         gc.enable()
         gc.freeze()
+
+
+class ByFile(LoadFileScheduling):
+    """Gives each process whole files, and whole folders if their tests share a program that starts slowly."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        return next((folder for folder in TOGETHER if nodeid.startswith(folder)), nodeid.partition("::")[0])
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFile | None:
+    config.option.loadscopereorder = False  # it would begin with the files that have most tests, and end with slow ones
+    return ByFile(config, log) if config.option.dist == "loadfile" else None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Keep all cores busy: mix the folders, because some mostly wait and others compute, and end with short tests."""
+    if hasattr(config, "workerinput"):
+        items.sort(key=lambda item: (item.nodeid.startswith(SHORT), item.path.name))
 
 
 def pytest_collectstart(collector: pytest.Collector) -> None:
@@ -106,9 +129,9 @@ def cluster(cluster_nodes: Cluster) -> Cluster:
     return cluster_nodes
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def quorum_parts() -> Iterator[Quorum]:
-    """The session's copies and voters; tests take `quorum`."""
+    """The module's copies and voters; tests take `quorum`. Idle voters would cost more than new ones."""
     with a_quorum() as quorum:
         yield quorum
 
