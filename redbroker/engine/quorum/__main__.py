@@ -18,6 +18,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
+from redbroker.background import first_of
 from redbroker.engine.quorum.keeper import Keeper
 from redbroker.engine.quorum.log_lines import configure
 from redbroker.engine.quorum.port_access import PortAccess
@@ -60,14 +61,8 @@ async def serve(options: SimpleNamespace) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
     keeper = Keeper(server, VoterConnections(target.seed_access), target.access, options.copy_timeout_ms)
-    running = [asyncio.create_task(each) for each in (voter_port.accept(), keeper.run(), stopped.wait())]
     print(ready_line(options, address + (" (tls)" if access.tls else ""), server), flush=True)
-    done, pending = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-    for task in pending:
-        task.cancel()
-    await asyncio.gather(*pending, return_exceptions=True)
-    for task in done:
-        task.result()  # an unexpected error ends the process
+    await first_of(voter_port.accept(), keeper.run(), stopped.wait())  # an unexpected error ends the process
     log.info("stopped")
 
 

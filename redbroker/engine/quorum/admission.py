@@ -13,15 +13,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from redbroker.engine.keys import copies_key
+from redbroker.engine.quorum.changes import failure
 from redbroker.engine.redis.checks import Finding, check_version
-from redbroker.engine.redis.discovery import ask, reason
+from redbroker.engine.redis.discovery import ask, read_pairs, reason
 from redbroker.engine.redis.quorum_checks import check_new_copy
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import StorageError, parse_info, read_address
-from redbroker.errors import ErrorCode
 from redbroker.machines.quorum.state import Shard
 
-TIMEOUT_S = 2.0
 KEYS = re.compile(r"^db\d+:keys=(\d+)", re.M)
 
 
@@ -54,24 +53,24 @@ async def examine(addresses: Iterable[str], access: Access) -> dict[str, Server]
     by_run_id: dict[str, str] = {}
     for name, server in servers.items():
         if (other := by_run_id.setdefault(server.run_id, name)) != name:
-            raise _rejected(f"{other} and {name} are the same server. fix: name it once")
+            raise failure(f"{other} and {name} are the same server. fix: name it once")
     return servers
 
 
 async def _examine(name: str, access: Access) -> Server:
     commands = (("INFO",), ("HMGET", copies_key(), "epoch", "term", "step"), ("CONFIG", "GET", "*"))
     try:
-        reply, copy_list, config = await ask(read_address(name), access, *commands, timeout_s=TIMEOUT_S, optional=3)
+        reply, copy_list, config = await ask(read_address(name), access, *commands, optional=3)
     except OSError as error:
-        raise _rejected(
+        raise failure(
             f"Redis at {name} does not reply ({reason(error)}). fix: start it, or correct the address"
         ) from None
     if reply is None:
-        raise _rejected(f"{name} rejects INFO. fix: name a Redis server, not a voter, and a user who may run INFO")
+        raise failure(f"{name} rejects INFO. fix: name a Redis server, not a voter, and a user who may run INFO")
     info = parse_info(reply)
     check_version(name, info)
     listed = tuple(map(int, copy_list)) if copy_list and None not in copy_list else None
-    known = dict(zip(map(bytes.decode, config[::2]), map(bytes.decode, config[1::2]), strict=True)) if config else None
+    known = read_pairs(config) if config else None
     keys = sum(map(int, KEYS.findall(reply.decode(errors="replace").replace("\r", "")))) - (listed is not None)
     return Server(name, info["run_id"], keys, listed, check_new_copy(name, info, known), info)  # type: ignore[arg-type]
 
@@ -81,7 +80,7 @@ async def list_epoch(copy: str, shard: Shard, access: Access) -> int:
     keys = (copies_key(), copies_key(shard.slots[0][0]))  # the second one in a Redis Cluster
     asked = (("READONLY",), *(("HGET", key, "epoch") for key in keys))
     with suppress(OSError, StorageError):
-        _, *epochs = await ask(read_address(copy), access, *asked, timeout_s=TIMEOUT_S, optional=3)
+        _, *epochs = await ask(read_address(copy), access, *asked, optional=3)
         return max(int(epoch or 0) for epoch in epochs)
     return 0
 
@@ -93,11 +92,11 @@ def check_data(master: Server, others: Iterable[Server], overwrite: Collection[s
             continue
         keys = f"{server.keys:,} {'key' if server.keys == 1 else 'keys'}"
         if not master.keys:
-            raise _rejected(
+            raise failure(
                 f"{server.address} has data ({keys}), and the master {master.address} is empty."
                 f" fix: name {server.address} first, so that it becomes the master"
             )
-        raise _rejected(
+        raise failure(
             f"{server.address} has data ({keys}) that the master {master.address} may lack. As a copy, it would delete"
             f" them. fix: add --overwrite {server.address} if they are not needed"
         )
@@ -109,18 +108,11 @@ async def check_users(master: str, copies: Iterable[str], access: Access) -> Non
     Redis does not replicate users. After a failover to such a copy, workers, apps or replicas could not log in.
     """
     names = [master, *copies]
-    asked = (read_address(name) for name in names)
-    replies = await asyncio.gather(
-        *(ask(each, access, ("ACL", "USERS"), timeout_s=TIMEOUT_S, optional=1) for each in asked)
-    )
+    replies = await asyncio.gather(*(ask(read_address(name), access, ("ACL", "USERS"), optional=1) for name in names))
     (expected,), *others = replies
     for copy, (users,) in zip(names[1:], others, strict=True):
         if users is not None and (missing := sorted(set(expected or ()) - set(users))):
-            raise _rejected(
+            raise failure(
                 f"{copy} lacks Redis users that {master} has: {b', '.join(missing).decode()}. As the master, it would"
                 " reject their processes. fix: create them there, and run ACL SAVE or CONFIG REWRITE"
             )
-
-
-def _rejected(sentence: str) -> StorageError:
-    return StorageError(ErrorCode.INVALID_REQUEST, sentence)

@@ -18,12 +18,14 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from redbroker.background import stop
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.changes import change, failure, newest_state, newest_status, reign_of, target_of
+from redbroker.engine.quorum.cluster_node import list_key
 from redbroker.engine.quorum.creation import created_before, free_voters, join_all
 from redbroker.engine.quorum.observer import Observer
-from redbroker.engine.quorum.redis_elections import RedisElections, ask_all, elections_of, replies_of
-from redbroker.engine.redis.discovery import discover
+from redbroker.engine.quorum.redis_elections import RedisElections, ask_all, elections_of
+from redbroker.engine.redis.discovery import discover, replies_of
 from redbroker.engine.redis.replicas import replication_clients
 from redbroker.engine.redis.target import Access, Target, parse_target, wrong
 from redbroker.engine.redis.topology import Master
@@ -117,7 +119,7 @@ class System:
 
     def __init__(self, voters: Settings, access: Access, elections: RedisElections, state: QuorumState) -> None:
         self._voters, self.elections, self.state = voters, elections, state
-        keys = {copy: _list_key(state, shard) for shard in state.shards for copy in shard.copies}
+        keys = {copy: list_key(state, shard) for shard in state.shards for copy in shard.copies}
         copies = (lambda: tuple(keys)) if state.redis_cluster else None
         self._observers = {
             copy: Observer(copy, access, key, LATE_S, asyncio.Event(), copies) for copy, key in keys.items()
@@ -134,9 +136,7 @@ class System:
         try:
             yield system
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await stop(*tasks)
 
     async def wait_in_sync(self, otherwise: str) -> QuorumState:
         """Return when a voter leads, and every copy has what its master had when it wrote its copy list.
@@ -175,10 +175,6 @@ class System:
 
 def _copies(state: QuorumState) -> list[str]:
     return [copy for shard in state.shards for copy in shard.copies]
-
-
-def _list_key(state: QuorumState, shard: Shard) -> bytes:
-    return copies_key(shard.slots[0][0] if state.redis_cluster else None)
 
 
 # --- before: is the system one that voters can take over? -------------------------------------------------------

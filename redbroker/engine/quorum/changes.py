@@ -14,8 +14,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, NoReturn
+from contextlib import asynccontextmanager, closing
+from typing import TYPE_CHECKING
 
 from redbroker.engine.quorum.reign import Reign, VoterConnections, claim
 from redbroker.engine.redis.discovery import ask, read_status, reason
@@ -29,7 +29,6 @@ from redbroker.machines.quorum.state import QuorumState
 if TYPE_CHECKING:
     from redbroker.config import Settings
 
-TIMEOUT_S = 2.0
 TERMS_TRIED = 10
 
 
@@ -53,7 +52,7 @@ def target_of(settings: Settings) -> Target:
 async def ask_voters(addresses: Iterable[Address], access: Access) -> dict[str, VoterStatus | Exception]:
     """The status of each voter, or its error, by its address."""
     asked = list(addresses)
-    calls = (read_status(address, access, TIMEOUT_S) for address in asked)
+    calls = (read_status(address, access) for address in asked)
     replies = await asyncio.gather(*calls, return_exceptions=True)
     found: dict[str, VoterStatus | Exception] = {}
     for address, reply in zip(asked, replies, strict=True):
@@ -63,21 +62,17 @@ async def ask_voters(addresses: Iterable[Address], access: Access) -> dict[str, 
     return found
 
 
-async def newest_status(settings: Settings) -> VoterStatus:
-    """The status of the voter that has the newest state. This can be a moment old."""
-    target = target_of(settings)
-    return newest_of(await ask_voters(target.seeds, target.seed_access))
-
-
 async def newest_state(settings: Settings) -> QuorumState:
-    """Its state."""
+    """The newest state that a voter has."""
     state = (await newest_status(settings)).state
     assert state is not None
     return state
 
 
-def newest_of(voters: dict[str, VoterStatus | Exception]) -> VoterStatus:
-    """The status with the newest state."""
+async def newest_status(settings: Settings) -> VoterStatus:
+    """The status of the voter that has the newest state. This can be a moment old."""
+    target = target_of(settings)
+    voters = await ask_voters(target.seeds, target.seed_access)
     found = [status for status in voters.values() if isinstance(status, VoterStatus) and status.state]
     clusters = {status.cluster_id for status in found}
     if len(clusters) > 1:
@@ -98,8 +93,8 @@ async def join(voter: str, status: VoterStatus, cluster_id: str, number: int, ac
     """Make a voter without a state a member. It may still be one since an interrupted command: it forgets that."""
     address = read_address(voter)
     if status.cluster_id:
-        await ask(address, access, ("LEAVE", status.cluster_id, status.voter), timeout_s=TIMEOUT_S)
-    await ask(address, access, ("JOIN", cluster_id, number, ""), timeout_s=TIMEOUT_S)
+        await ask(address, access, ("LEAVE", status.cluster_id, status.voter))
+    await ask(address, access, ("JOIN", cluster_id, number, ""))
 
 
 @asynccontextmanager
@@ -112,15 +107,12 @@ async def reign(settings: Settings) -> AsyncIterator[Reign]:
 @asynccontextmanager
 async def reign_of(state: QuorumState, access: Access) -> AsyncIterator[Reign]:
     """The same, if the state is known."""
-    connections = VoterConnections(access)
-    try:
+    with closing(VoterConnections(access)) as connections:
         won = await _win(connections, state)
         try:
             yield won
         finally:
             await won.resign()
-    finally:
-        connections.close()
 
 
 async def _win(connections: VoterConnections, state: QuorumState) -> Reign:
@@ -155,12 +147,8 @@ async def store(won: Reign, changed: Callable[[QuorumState], QuorumState], event
         return new.with_event(int(time.time() * 1000), event) if event else new
 
     if not await won.change(noted):
-        _raise_unknown()
-
-
-def _raise_unknown() -> NoReturn:
-    raise failure(
-        "It is unknown whether the change was stored, because too few voters have replied."
-        " fix: look at redbroker cluster status, then repeat the command",
-        ErrorCode.REQUEST_TIMED_OUT,
-    )
+        raise failure(
+            "It is unknown whether the change was stored, because too few voters have replied."
+            " fix: look at redbroker cluster status, then repeat the command",
+            ErrorCode.REQUEST_TIMED_OUT,
+        )

@@ -9,7 +9,9 @@ from __future__ import annotations
 from itertools import chain
 from typing import NamedTuple
 
+from redbroker.engine.keys import copies_key
 from redbroker.engine.storage import read_address
+from redbroker.machines.quorum.state import QuorumState, Shard
 
 Ranges = tuple[tuple[int, int], ...]
 
@@ -63,6 +65,11 @@ def _names(place: str) -> frozenset[str]:
     ip, _, port = address.rpartition(":")
     hosts = {ip, more.partition(",")[2].partition(",")[0]} - {""}
     return frozenset(f"{host}:{port}" for host in hosts)
+
+
+def list_key(state: QuorumState, shard: Shard) -> bytes:
+    """The key of a shard's copy list. In a Redis Cluster, it is in the shard's first slot."""
+    return copies_key(shard.slots[0][0] if state.redis_cluster else None)
 
 
 def settings_of(copy: str, *, redis_cluster: bool) -> dict[str, str]:

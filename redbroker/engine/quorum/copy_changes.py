@@ -12,15 +12,15 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.admission import check_data, check_users, examine, list_epoch
-from redbroker.engine.quorum.changes import TIMEOUT_S, change, failure, newest_state, reign, store, target_of
+from redbroker.engine.quorum.changes import change, failure, newest_state, reign, store, target_of
+from redbroker.engine.quorum.cluster_node import list_key
 from redbroker.engine.quorum.orders import Orders
 from redbroker.engine.quorum.reign import Reign
 from redbroker.engine.redis.connection import CommandRejected
-from redbroker.engine.redis.discovery import ask
+from redbroker.engine.redis.discovery import ask, read_info
 from redbroker.engine.redis.target import Access
-from redbroker.engine.storage import Address, StorageError, parse_info, read_address
+from redbroker.engine.storage import StorageError, parse_info, read_address
 from redbroker.errors import ErrorCode
 from redbroker.machines.quorum.shard import Follow, Lead
 from redbroker.machines.quorum.state import QuorumState, Shard
@@ -112,7 +112,7 @@ async def lead(settings: Settings, index: int, copy: str) -> QuorumState:
     for each in (copy, shard.master):
         if (run_id := await find_run_id(each, access)) != shard.in_sync.get(each):
             raise failure(f"{each} {'was restarted' if run_id else 'does not reply'}. fix: wait a moment")
-    if (await _replication(read_address(copy), access)).get("master_link_status") != "up":
+    if (await read_info(read_address(copy), access, "replication")).get("master_link_status") != "up":
         raise failure(f"{copy} is not connected to the master. fix: read the log of this server")
     await check_users(shard.master, [copy], access)
     async with reign(settings) as won:
@@ -131,26 +131,26 @@ async def lead(settings: Settings, index: int, copy: str) -> QuorumState:
 async def _hand_over(won: Reign, index: int, shard: Shard, copy: str, access: Access) -> None:
     old, new = read_address(shard.master), replace(shard, master=copy, epoch=shard.epoch + 1)
     pause = ("CLIENT", "PAUSE", PAUSE_MS, "WRITE")
-    key = copies_key(shard.slots[0][0] if won.state.redis_cluster else None)
+    key = list_key(won.state, shard)
     orders = Orders(access, won.term, redis_cluster=won.state.redis_cluster)
 
     async def has_everything() -> bool:
-        return int((await _replication(read_address(copy), access)).get("slave_repl_offset", 0)) >= end
+        return int((await read_info(read_address(copy), access, "replication")).get("slave_repl_offset", 0)) >= end
 
     async def is_replica() -> bool:
-        return (await _replication(old, access))["role"] != "master"
+        return (await read_info(old, access, "replication"))["role"] != "master"
 
     resumes = True
     try:
-        await ask(old, access, pause, timeout_s=TIMEOUT_S)
-        end = int((await _replication(old, access))["master_repl_offset"])
+        await ask(old, access, pause)
+        end = int((await read_info(old, access, "replication"))["master_repl_offset"])
         if not await until(has_everything, CATCH_UP_S):
             raise failure(
                 f"{copy} did not catch up within {CATCH_UP_S:g} s, so {shard.master} remains the master."
                 " fix: repeat the command when there are fewer writes",
                 ErrorCode.REQUEST_TIMED_OUT,
             )
-        await ask(old, access, pause, timeout_s=TIMEOUT_S)  # the time begins again
+        await ask(old, access, pause)  # the time begins again
         resumes = False  # what the old master accepted from now on would be lost
         await store(won, lambda state: state.with_shard(index, new), f"{copy} is the new master by command")
         with suppress(OSError, CommandRejected, StorageError):  # a keeper repeats what fails
@@ -165,12 +165,7 @@ async def _hand_over(won: Reign, index: int, shard: Shard, copy: str, access: Ac
     finally:
         if resumes:
             with suppress(OSError, StorageError):
-                await ask(old, access, ("CLIENT", "UNPAUSE"), timeout_s=TIMEOUT_S)
-
-
-async def _replication(address: Address, access: Access) -> dict[str, str]:
-    (info,) = await ask(address, access, ("INFO", "replication"), timeout_s=TIMEOUT_S)
-    return parse_info(info)
+                await ask(old, access, ("CLIENT", "UNPAUSE"))
 
 
 async def until(condition: Callable[[], Awaitable[bool]], within_s: float) -> bool:
@@ -219,16 +214,11 @@ async def check_lost(settings: Settings, index: int, copy: str) -> tuple[Shard, 
     run_id = run_ids[copy]
     if run_id is None:
         raise failure(f"{copy} does not reply. fix: start it")
-    if await _is_empty(copy, access):
+    if not await read_info(read_address(copy), access, "keyspace"):
         for other in shard.copies:
-            if run_ids[other] and not await _is_empty(other, access):
+            if run_ids[other] and await read_info(read_address(other), access, "keyspace"):
                 raise failure(f"{copy} is empty, and {other} has data. fix: redbroker cluster elect {index} {other}")
     return shard, run_id
-
-
-async def _is_empty(copy: str, access: Access) -> bool:
-    (keys,) = await ask(read_address(copy), access, ("INFO", "keyspace"), timeout_s=TIMEOUT_S)
-    return not parse_info(keys)
 
 
 async def set_copies_min(settings: Settings, number: int) -> QuorumState:
@@ -249,8 +239,7 @@ async def set_copies_min(settings: Settings, number: int) -> QuorumState:
 async def find_run_id(copy: str, access: Access) -> str | None:
     """The run id of a server; None if it does not reply."""
     with suppress(OSError, StorageError):
-        (server,) = await ask(read_address(copy), access, ("INFO", "server"), timeout_s=TIMEOUT_S)
-        return parse_info(server)["run_id"]
+        return (await read_info(read_address(copy), access, "server"))["run_id"]
     return None
 
 
@@ -276,9 +265,8 @@ async def wait_for_master(settings: Settings, index: int, otherwise: str, withou
         with suppress(OSError, StorageError):
             state = await newest_state(settings)
             shard = state.shards[index]
-            key = copies_key(shard.slots[0][0] if state.redis_cluster else None)
-            asked = (("INFO", "replication"), ("HMGET", key, "epoch", "required"))
-            info, (epoch, required) = await ask(read_address(shard.master), access, *asked, timeout_s=TIMEOUT_S)
+            asked = (("INFO", "replication"), ("HMGET", list_key(state, shard), "epoch", "required"))
+            info, (epoch, required) = await ask(read_address(shard.master), access, *asked)
             is_master = parse_info(info)["role"] == "master" and epoch == b"%d" % shard.epoch
             return is_master and without not in required.decode().split()
         return False

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.admission import Server, check_data, check_users, examine
-from redbroker.engine.quorum.changes import TIMEOUT_S, ask_voters, failure, join, reign_of, target_of
+from redbroker.engine.quorum.changes import ask_voters, failure, join, reign_of, target_of
 from redbroker.engine.quorum.copy_changes import wait_for_master
 from redbroker.engine.redis.discovery import ask, discover, reason
 from redbroker.engine.redis.target import Access, Target
@@ -173,7 +173,7 @@ def _check_shard(
 async def _first_epoch(shard: Shard, access: Access, new_voters: bool) -> int:
     """The first epoch of a shard in a Redis Cluster. It is higher than that of former voters."""
     key = copies_key(shard.slots[0][0])
-    (epoch,) = await ask(read_address(shard.master), access, ("HGET", key, "epoch"), timeout_s=TIMEOUT_S)
+    (epoch,) = await ask(read_address(shard.master), access, ("HGET", key, "epoch"))
     if epoch is not None:
         _check_voters(shard.master, new_voters)
     return int(epoch or 0) + 1
@@ -193,12 +193,12 @@ async def join_all(target: Target, state: QuorumState, voters: dict[str, VoterSt
     for number, voter in state.voters.items():
         await join(voter, voters[voter], state.cluster_id, number, target.seed_access)
     first = ("JOIN", state.cluster_id, 1, state.to_json())
-    await ask(read_address(state.voters[1]), target.seed_access, first, timeout_s=TIMEOUT_S)
+    await ask(read_address(state.voters[1]), target.seed_access, first)
 
 
 async def shards_of_cluster(server: str, access: Access) -> list[Shard]:
     """The shards of a Redis Cluster, from any of its servers."""
-    found = await discover(Target((read_address(server),), access), timeout_s=TIMEOUT_S)
+    found = await discover(Target((read_address(server),), access))
     return [
         Shard(
             str(master.address),

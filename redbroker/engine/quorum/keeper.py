@@ -18,7 +18,8 @@ import time
 from collections.abc import Mapping
 from dataclasses import replace
 
-from redbroker.engine.keys import copies_key
+from redbroker.background import stop
+from redbroker.engine.quorum.cluster_node import list_key
 from redbroker.engine.quorum.observer import LOOK_S, Observer
 from redbroker.engine.quorum.orders import Fenced, Orders
 from redbroker.engine.quorum.reign import Reign, VoterConnections, claim
@@ -115,9 +116,7 @@ class Keeper:
                     await asyncio.sleep(BLIND_PAUSE_S)
                     return
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await stop(*tasks)
             await reign.resign()
             log.info("The term %d has ended", reign.term)
 
@@ -174,7 +173,7 @@ class ShardKeeper:
     def _watch_copies(self) -> None:
         state = self._reign.state
         copies = (lambda: self._shard.copies) if state.redis_cluster else None
-        if self._key != (key := copies_key(self._shard.slots[0][0] if state.redis_cluster else None)):
+        if self._key != (key := list_key(state, self._shard)):
             self._stop_watching()
             self._key, self._joining = key, JoiningCopies()
         for copy in set(self._observers) ^ self._watched():

@@ -27,10 +27,11 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, cast
 
+from redbroker.background import stop
 from redbroker.engine.quorum.changes import ask_voters, newest_state, target_of
 from redbroker.engine.quorum.copy_changes import find_run_id, until
 from redbroker.engine.quorum.creation import create
-from redbroker.engine.redis.embedded import lock_file, server_binary
+from redbroker.engine.redis.embedded import lock_file, open_lock, server_binary
 from redbroker.engine.redis.local_password import ensure_password, publish, withdraw
 from redbroker.engine.storage import StorageError
 from redbroker.errors import ErrorCode
@@ -109,8 +110,7 @@ class Process:
     @contextlib.contextmanager
     def _locked(self) -> Iterator[int]:
         """Lock the file. A process that is left from a killed `redbroker dev` is stopped first."""
-        descriptor = os.open(self._directory / f"{self.name}.pid", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
+        with open_lock(self._directory / f"{self.name}.pid") as descriptor:
             deadline = time.monotonic() + STOP_S
             while not lock_file(descriptor):
                 left = os.pread(descriptor, 20, 0)
@@ -120,8 +120,6 @@ class Process:
                     os.kill(int(left), signal.SIGTERM)
                 time.sleep(POLL_S)
             yield descriptor
-        finally:
-            os.close(descriptor)
 
     def terminate(self) -> None:
         """Ask the process to stop."""
@@ -205,8 +203,7 @@ class LocalCluster:
             try:
                 yield
             finally:
-                watching.cancel()
-                await asyncio.wait([watching])
+                await stop(watching)
         finally:
             for process in [*self.voters, *self.copies]:  # without voters, no master is replaced meanwhile
                 process.terminate()
@@ -287,11 +284,10 @@ def _read_ports(directory: Path, copies: int) -> dict[str, list[int]]:
 
 def _free_ports(first: int, count: int) -> list[int]:
     """Free ports, the lowest first."""
-    found: list[int] = []
     for port in range(first, 65_536, 10):
         if all(_is_free(port + index) for index in range(count)):
             return list(range(port, port + count))
-    return found
+    return []
 
 
 def _is_free(port: int) -> bool:

@@ -22,7 +22,8 @@ from typing import Any
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.cluster_node import ClusterNode, read_myself, settings_of
 from redbroker.engine.redis.command import ControlCommand
-from redbroker.engine.redis.connection import CommandRejected, Connection, ControlOwner, open_connection
+from redbroker.engine.redis.connection import CommandRejected, Connection, open_connection
+from redbroker.engine.redis.discovery import read_pairs
 from redbroker.engine.redis.rights import CHECK, voter_questions
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import StorageError, parse_info, read_address
@@ -80,7 +81,7 @@ class Observer:
         address = read_address(self._copy)
         while True:
             try:
-                connection = await open_connection(address, self._access, ControlOwner(), timeout_s=self._late_s)
+                connection = await open_connection(address, self._access, timeout_s=self._late_s)
             except (OSError, StorageError) as error:
                 self._failed(error)
                 if isinstance(error, ConnectionError):  # it refuses connections, or loads its data after a start
@@ -113,7 +114,7 @@ class Observer:
         asked = (("INFO", "server"), SERVE, ("CONFIG", "GET", "appendonly", "appendfsync", *settings))
         server, _, found = await connection.request(*asked, timeout_s=self._late_s)
         run_id = parse_info(server)["run_id"]
-        config = dict(zip(map(bytes.decode, found[::2]), map(bytes.decode, found[1::2]), strict=True))
+        config = read_pairs(found)
         durable = (config["appendonly"], config["appendfsync"]) == ("yes", "always")
         prepared = settings.items() <= config.items()
         await self._check_rights(connection)

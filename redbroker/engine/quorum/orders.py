@@ -15,19 +15,19 @@ ordered to.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from typing import Any
 
 from redbroker.engine.quorum.cluster_node import read_myself, serves_slots, settings_of
-from redbroker.engine.redis.connection import CommandRejected, Connection, ControlOwner, open_connection
-from redbroker.engine.redis.discovery import ask
+from redbroker.engine.redis.connection import CommandRejected, Connection, connected
+from redbroker.engine.redis.discovery import ask, replies_of
 from redbroker.engine.redis.target import Access
 from redbroker.engine.redis.topology import read_redirect
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_info, read_address
 from redbroker.machines.quorum.shard import Follow, Lead
 from redbroker.machines.quorum.state import Shard
-from redbroker.timeouts import timeout
 
 ORDER_S = 0.5
 REDIRECTS_MAX = 3
@@ -55,8 +55,7 @@ class Orders:
 
         Raises `Fenced`, or OSError if it is unknown whether the order was carried out.
         """
-        connection = await self._connect(order.copy, run_id)
-        try:
+        async with self._connected(order.copy, run_id) as connection:
             self._step += 1
             others = " ".join(sorted(order.required - {order.copy}))
             name_copies = script("name_copies").source
@@ -72,21 +71,16 @@ class Orders:
                 promote = ("CLUSTER", "FAILOVER", "TAKEOVER") if self._redis_cluster else ("REPLICAOF", "NO", "ONE")
                 _, named, _ = await self._transaction(connection, key, shard.epoch, promote, write, KILL_CLIENTS)
             return named[0].decode(), named[1]
-        finally:
-            connection.abort(ConnectionError("done"))
 
     async def follow(self, order: Follow, run_id: str, epoch: int, key: bytes) -> None:
         """Make a server a replica. It announces the name under which the copy list names it."""
-        connection = await self._connect(order.copy, run_id)
-        try:
+        async with self._connected(order.copy, run_id) as connection:
             await self._ask(connection, self._settings(order.copy), KILL_LINK)
             if self._redis_cluster:
                 await self._follow_in_cluster(connection, order.master)
             else:
                 follow = ("REPLICAOF", *read_address(order.master))
                 await self._transaction(connection, key, epoch, follow, KILL_CLIENTS)
-        finally:
-            connection.abort(ConnectionError("done"))
 
     def _settings(self, copy: str) -> list[str]:
         settings = settings_of(copy, redis_cluster=self._redis_cluster)
@@ -96,12 +90,8 @@ class Orders:
         """Delete a copy list whose slot moves from a master to another one. It may be at either of them."""
         delete, address, asking = ("DEL", key), read_address(master), False
         for _ in range(REDIRECTS_MAX):
-            connection = await open_connection(address, self._access, ControlOwner(), timeout_s=ORDER_S)
-            try:
-                async with timeout(ORDER_S):
-                    *_, reply = await connection.ask(*((("ASKING",),) if asking else ()), delete)
-            finally:
-                connection.abort(ConnectionError("done"))
+            commands = [("ASKING",), delete] if asking else [delete]
+            *_, reply = await replies_of(address, self._access, *commands, timeout_s=ORDER_S)
             if not isinstance(reply, Exception):
                 return
             if not str(reply).startswith(("MOVED", "ASK ")):
@@ -121,16 +111,13 @@ class Orders:
             await self._ask(connection, ("CLUSTER", "REPLICATE", leading))
         await self._ask(connection, KILL_CLIENTS)
 
-    async def _connect(self, copy: str, run_id: str) -> Connection:
-        connection = await open_connection(read_address(copy), self._access, ControlOwner(), timeout_s=ORDER_S)
-        try:
+    @asynccontextmanager
+    async def _connected(self, copy: str, run_id: str) -> AsyncIterator[Connection]:
+        async with connected(read_address(copy), self._access, ORDER_S) as connection:
             (server,) = await self._ask(connection, ("INFO", "server"))
             if parse_info(server)["run_id"] != run_id:
                 raise ConnectionError(f"{copy} was restarted")
-        except BaseException:
-            connection.abort(ConnectionError("done"))
-            raise
-        return connection
+            yield connection
 
     async def _transaction(self, connection: Connection, key: bytes, epoch: int, *commands: Sequence[Any]) -> list[Any]:
         """Run the commands as one, unless the copy list has a newer epoch or changes meanwhile."""

@@ -11,9 +11,8 @@ import ssl
 from pathlib import Path
 
 from redbroker.config import SettingsError
-from redbroker.engine.redis.target import Access
+from redbroker.engine.redis.target import Access, wrong
 from redbroker.engine.storage import StorageError
-from redbroker.errors import ErrorCode
 from redbroker.files import FileChanges
 from redbroker.pem import load_own
 
@@ -47,11 +46,11 @@ class PortAccess:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.options |= ssl.OP_NO_RENEGOTIATION
         if self._cert_file is None:
-            raise _unusable("storage_url begins with rediss, so voters use TLS; fix: set tls_cert_file.")
+            raise wrong("storage_url begins with rediss, so voters use TLS; fix: set tls_cert_file.")
         try:
             load_own(context, "", self._cert_file, self._key_file)
         except SettingsError as error:
-            raise _unusable(str(error)) from None
+            raise wrong(str(error)) from None
         return context
 
     @property
@@ -62,7 +61,3 @@ class PortAccess:
     def accepts(self, password: bytes) -> bool:
         """Compare a password, in constant time."""
         return hmac.compare_digest(password, self._password)
-
-
-def _unusable(sentence: str) -> StorageError:
-    return StorageError(ErrorCode.INVALID_CONFIG, sentence)

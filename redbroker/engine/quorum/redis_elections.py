@@ -15,13 +15,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from redbroker.engine.quorum.changes import failure
-from redbroker.engine.redis.connection import ControlOwner, open_connection
+from redbroker.engine.redis.discovery import read_pairs, replies_of
 from redbroker.engine.redis.target import Access, Target
 from redbroker.engine.storage import Address, Argument, read_address
 from redbroker.machines.quorum.state import QuorumState
-from redbroker.timeouts import timeout
 
-TIMEOUT_S = 2.0
 KNOWS_REPLICAS_S = 20.0
 """Sentinel reads the replicas of a master every 10 s."""
 LOOK_S = 0.2
@@ -81,7 +79,7 @@ class SentinelElections(RedisElections):
         copies = {copy for shard in state.shards for copy in shard.copies}
         for address in found:
             (masters,) = await self._ask(address, ("SENTINEL", "MASTERS"))
-            for fields in map(_fields, masters):
+            for fields in map(read_pairs, masters):
                 if f"{fields['ip']}:{fields['port']}" in copies:
                     name = fields["name"]
                     raise failure(f"The Sentinel at {address} still monitors {name}. fix: name it in the URL: …/{name}")
@@ -125,8 +123,8 @@ class SentinelElections(RedisElections):
                 address, ("SENTINEL", "MASTER", name), ("SENTINEL", "SENTINELS", name), ignored="No such master"
             )
             master, others = replies
-            found[address] = {} if master is None else _fields(master)
-            asked += [f"{other['ip']}:{other['port']}" for other in map(_fields, others or ())]
+            found[address] = {} if master is None else read_pairs(master)
+            asked += [f"{other['ip']}:{other['port']}" for other in map(read_pairs, others or ())]
         return found
 
     async def _ask(self, address: str, *commands: Sequence[Argument], ignored: str = "") -> list[Any]:
@@ -201,21 +199,3 @@ async def ask_all(address: Address, access: Access, *commands: Sequence[Argument
                 raise failure(f"{address} rejects {command[0]!s} {command[1]!s}: {reply}")
             replies[index] = None
     return replies
-
-
-async def replies_of(address: Address, access: Access, *commands: Sequence[Argument]) -> list[Any]:
-    """Send commands to one server over a new connection. Error replies are returned; OSError is raised."""
-    connection = await open_connection(address, access, ControlOwner(), timeout_s=TIMEOUT_S)
-    try:
-        async with timeout(TIMEOUT_S):
-            replies = await connection.ask(*commands)
-    finally:
-        connection.abort(ConnectionError("done"))
-    for reply in replies:
-        if isinstance(reply, OSError):
-            raise reply
-    return replies
-
-
-def _fields(reply: Sequence[bytes]) -> dict[str, str]:
-    return {name.decode(): value.decode() for name, value in zip(reply[::2], reply[1::2], strict=True)}

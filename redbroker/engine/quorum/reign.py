@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any
 
-from redbroker.engine.redis.connection import CommandRejected, Connection, ControlOwner, open_connection
+from redbroker.background import Tasks
+from redbroker.engine.redis.connection import CommandRejected, Connection, open_connection
 from redbroker.engine.redis.discovery import reason
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import Argument, StorageError, read_address
@@ -24,6 +25,8 @@ REPLY_S = 0.5
 MAJORITY_S = 0.8
 """How long a leader waits for a majority. Soon after that, another voter may lead."""
 AGAIN_S = 0.05
+
+_running = Tasks()
 
 
 class VoterConnections:
@@ -50,7 +53,7 @@ class VoterConnections:
     async def _ask(self, voter: str, command: Sequence[Argument]) -> Any:
         connection = self._open.get(voter)
         if connection is None or connection.closed.is_set():
-            connection = await open_connection(read_address(voter), self._access, ControlOwner(), timeout_s=REPLY_S)
+            connection = await open_connection(read_address(voter), self._access, timeout_s=REPLY_S)
             self._open[voter] = connection
         (reply,) = await connection.request(command, timeout_s=REPLY_S)
         return reply
@@ -175,16 +178,9 @@ async def claim(
     return reign if await reign.renew() else highest
 
 
-async def until(calls: Iterable[Awaitable[None]], done: Callable[[], bool]) -> bool:
+async def until(calls: Iterable[Coroutine[Any, Any, None]], done: Callable[[], bool]) -> bool:
     """Run the calls until `done` returns True. The others continue: each ends after `REPLY_S`."""
-    pending = {asyncio.ensure_future(call) for call in calls}
+    pending = set(map(_running.start, calls))
     while pending and not done():
         _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-    _running.update(pending)
-    for call in pending:
-        call.add_done_callback(_running.discard)
     return done()
-
-
-_running: set[asyncio.Future[None]] = set()
-"""The event loop keeps only weak references to tasks."""

@@ -5,17 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from redbroker.engine.quorum.changes import (
-    TIMEOUT_S,
-    ask_voters,
-    change,
-    failure,
-    join,
-    newest_state,
-    reign,
-    store,
-    target_of,
-)
+from redbroker.engine.quorum.changes import ask_voters, change, failure, join, newest_state, reign, store, target_of
 from redbroker.engine.redis.discovery import ask, read_report, reason
 from redbroker.engine.storage import StorageError, read_address
 from redbroker.machines.quorum.leader import is_majority
@@ -53,7 +43,7 @@ async def add_voter(settings: Settings, voter: str) -> QuorumState:
 async def remove_voter(settings: Settings, voter: str) -> QuorumState:
     """Remove a voter, also one that does not reply. It forgets the cluster."""
     access, newest = target_of(settings).seed_access, await newest_state(settings)
-    report = await read_report(newest, access, TIMEOUT_S)
+    report = await read_report(newest, access)
     voters = report.state.voters
     number = next((number for number, address in voters.items() if address == voter), None)
     if number is None:
@@ -72,5 +62,5 @@ async def remove_voter(settings: Settings, voter: str) -> QuorumState:
 
     state = await change(settings, removed, f"{voter} is no longer a voter")
     with suppress(OSError, StorageError):  # it may be lost
-        await ask(read_address(voter), access, ("LEAVE", state.cluster_id, number), timeout_s=TIMEOUT_S)
+        await ask(read_address(voter), access, ("LEAVE", state.cluster_id, number))
     return state

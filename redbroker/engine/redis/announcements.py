@@ -11,6 +11,7 @@ import logging
 import random
 from collections.abc import Iterable
 
+from redbroker.background import stop
 from redbroker.config import Settings
 from redbroker.engine.announcements import Announcements, Channel
 from redbroker.engine.redis.storage import RedisStorage
@@ -45,9 +46,7 @@ class RedisAnnouncements(Announcements):
         """End every wait with False, and close the connections."""
         self._closed = True
         self._cleanup.cancel()
-        if self._subscribing is not None:
-            self._subscribing.cancel()
-            await asyncio.wait([self._subscribing])
+        await stop(self._subscribing)
         await super().close()
         for subscriber in self._subscribers.values():
             await subscriber.close()

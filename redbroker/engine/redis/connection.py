@@ -14,8 +14,8 @@ import socket
 import ssl
 import struct
 from collections import deque
-from collections.abc import Sequence
-from typing import Any, Protocol
+from collections.abc import AsyncIterator, Sequence
+from typing import Any
 
 import hiredis
 
@@ -48,17 +48,18 @@ class CommandRejected(Exception):
     """The server has replied with an error."""
 
 
-class Owner(Protocol):
-    """What a connection reports to."""
+class Owner:
+    """What a connection reports to. This class is enough for a connection that sends only control commands."""
 
     def sending(self) -> None:
         """Commands are being written, so their timeouts begin to matter."""
 
     def rejected(self, command: Command, error: hiredis.ReplyError) -> None:
-        """The reply to `command` is an error."""
+        """The reply to `command` is an error. For a control command, an error is its result instead."""
 
     def lost(self, connection: Connection, error: Exception) -> None:
         """The connection is closed. `connection.pending` contains the commands without a reply."""
+        end_control_commands(connection.pending, error)
 
 
 class Connection(asyncio.BufferedProtocol):
@@ -216,25 +217,16 @@ class Connection(asyncio.BufferedProtocol):
             self._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, DISCARD)
         self._transport.abort()
 
-
-class ControlOwner:
-    """The owner of a connection that sends only control commands."""
-
-    def sending(self) -> None:
-        """The caller has its own timeout."""
-
-    def rejected(self, command: Command, error: hiredis.ReplyError) -> None:
-        """Never called: an error is the result of a control command."""
-
-    def lost(self, connection: Connection, error: Exception) -> None:
-        """End the pending commands with the error as their result."""
-        end_control_commands(connection.pending, error)
+    async def close(self) -> None:
+        """Close at once, and wait until the owner knows it."""
+        self.abort(ConnectionError("closed"))
+        await self.closed.wait()
 
 
 async def open_connection(
     address: Address,
     access: Access,
-    owner: Owner,
+    owner: Owner | None = None,
     *,
     timeout_s: float,
     pending_max: int = 1_000,
@@ -252,7 +244,7 @@ async def open_connection(
     connection: Connection | None = None
     try:
         async with timeout(timeout_s):
-            connection = await _open_socket(address, access, lambda: connection_class(owner, pending_max))
+            connection = await _open_socket(address, access, lambda: connection_class(owner or Owner(), pending_max))
             connection.login = await access.login()
             login = _login_commands(access, connection.login)
             replies = await connection.ask(*login, *commands)
@@ -270,6 +262,16 @@ async def open_connection(
             raise TimeoutError(NO_HANDSHAKE if connection is None else "") from None
         raise
     return connection
+
+
+@contextlib.asynccontextmanager
+async def connected(address: Address, access: Access, timeout_s: float) -> AsyncIterator[Connection]:
+    """Open a connection for control commands, until the block ends."""
+    connection = await open_connection(address, access, timeout_s=timeout_s)
+    try:
+        yield connection
+    finally:
+        await connection.close()
 
 
 async def _open_socket(address: Address, access: Access, factory: Any) -> Any:

@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterable, Sequence
 from typing import Any
 
 import hiredis
 
-from redbroker.engine.redis.connection import INFO, ControlOwner, master_ids, open_connection
+from redbroker.background import stop
+from redbroker.engine.redis.connection import INFO, connected, master_ids
 from redbroker.engine.redis.replicas import Replica, replication_clients
 from redbroker.engine.redis.target import Access, Target, wrong
 from redbroker.engine.redis.tls import fix_of
@@ -26,7 +27,7 @@ from redbroker.engine.redis.topology import (
     read_cluster_shards,
     read_cluster_slots,
 )
-from redbroker.engine.storage import Address, Argument, StorageError, parse_info, read_address
+from redbroker.engine.storage import Address, Argument, StorageError, parse_hash, parse_info, read_address
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.quorum.report import QuorumReport, VoterStatus
 from redbroker.machines.quorum.state import QuorumState
@@ -78,10 +79,7 @@ async def _best(
             done, pending = await asyncio.wait(pending, timeout=left_s)
             _collect(done, tasks, found, failed)
     finally:
-        for task in pending:
-            task.cancel()
-        if pending:
-            await asyncio.wait(pending)
+        await stop(*pending)
     if found:
         _reject_second_master(found)
         return max(found, key=lambda topology: topology.epoch)
@@ -131,32 +129,42 @@ def reason(error: Exception) -> str:
     return (str(error) or "no reply") + fix_of(error)
 
 
-async def ask(
-    address: Address, access: Access, *commands: tuple[Argument, ...], timeout_s: float, optional: int = 0
+async def replies_of(
+    address: Address, access: Access, *commands: Sequence[Argument], timeout_s: float = TIMEOUT_S
 ) -> list[Any]:
-    """Send commands to one server over a new connection, and return the replies.
-
-    An error reply raises `StorageError`. For the last `optional` commands it is None instead: these may be forbidden,
-    renamed or unknown.
-    """
-    connection = await open_connection(address, access, ControlOwner(), timeout_s=timeout_s)
-    try:
-        async with timeout(timeout_s):
-            replies = await connection.ask(*commands)
-    finally:
-        connection.abort(ConnectionError("done"))
-        await connection.closed.wait()
-    for index, (arguments, reply) in enumerate(zip(commands, replies, strict=True)):
-        if isinstance(reply, hiredis.ReplyError) and index >= len(commands) - optional:
-            replies[index] = None
-        elif isinstance(reply, hiredis.ReplyError):
-            message = (
-                f"Redis at {address}, named by storage_url, rejected {' '.join(map(str, arguments[:2]))}: {reply}."
-            )
-            raise StorageError(ErrorCode.CLUSTER_AUTHORIZATION_FAILED, message)
-        elif isinstance(reply, Exception):
+    """Send commands to one server over a new connection, and return the replies. Error replies are among them."""
+    async with connected(address, access, timeout_s) as connection, timeout(timeout_s):
+        replies = await connection.ask(*commands)
+    for reply in replies:
+        if isinstance(reply, Exception) and not isinstance(reply, hiredis.ReplyError):
             raise reply
     return replies
+
+
+async def ask(
+    address: Address, access: Access, *commands: Sequence[Argument], timeout_s: float = TIMEOUT_S, optional: int = 0
+) -> list[Any]:
+    """The same, but an error reply raises `StorageError`.
+
+    For the last `optional` commands it is None instead: these may be forbidden, renamed or unknown.
+    """
+    replies = await replies_of(address, access, *commands, timeout_s=timeout_s)
+    for command, reply in zip(commands[: len(commands) - optional], replies, strict=False):
+        if isinstance(reply, Exception):
+            message = f"Redis at {address}, named by storage_url, rejected {' '.join(map(str, command[:2]))}: {reply}."
+            raise StorageError(ErrorCode.CLUSTER_AUTHORIZATION_FAILED, message)
+    return [None if isinstance(reply, Exception) else reply for reply in replies]
+
+
+async def read_info(address: Address, access: Access, section: str, timeout_s: float = TIMEOUT_S) -> dict[str, str]:
+    """Ask one server for a section of INFO."""
+    (reply,) = await ask(address, access, ("INFO", section), timeout_s=timeout_s)
+    return parse_info(reply)
+
+
+def read_pairs(reply: Sequence[bytes]) -> dict[str, str]:
+    """The names and values in a reply of CONFIG GET or SENTINEL."""
+    return {name: value.decode() for name, value in parse_hash(reply).items()}
 
 
 async def replicas_of(info: bytes, access: Access) -> tuple[Replica, ...]:
@@ -183,14 +191,13 @@ async def is_replica(address: Address, access: Access, replication_id: str) -> b
     if not address.port:
         return False
     try:
-        (reply,) = await ask(address, access, ("INFO", "replication"), timeout_s=CLIENT_TIMEOUT_S)
+        info = await read_info(address, access, "replication", CLIENT_TIMEOUT_S)
     except ConnectionRefusedError:
         return False
     except StorageError:
         return True  # a Redis server that rejects our credentials
     except OSError:
         return None
-    info = parse_info(reply)
     same = info.get("master_replid") == replication_id
     if info.get("role") == "slave":
         return same or info.get("master_link_status") != "up"
@@ -202,10 +209,9 @@ async def is_connected_replica(address: Address | None, access: Access) -> bool:
     if address is None:
         return False
     try:
-        (reply,) = await ask(address, access, ("INFO", "replication"), timeout_s=CLIENT_TIMEOUT_S)
+        return (await read_info(address, access, "replication", CLIENT_TIMEOUT_S)).get("master_link_status") == "up"
     except (OSError, KafkaError):
         return False
-    return parse_info(reply).get("master_link_status") == "up"
 
 
 async def _ask_node(address: Address, access: Access, timeout_s: float) -> Topology:
@@ -236,15 +242,15 @@ async def _ask_sentinel(address: Address, target: Target, timeout_s: float) -> T
     """Read the master's address from Sentinel, and its replicas from both."""
     commands = (("SENTINEL", "MASTER", target.sentinel), ("SENTINEL", "REPLICAS", target.sentinel))
     reply, listed = await ask(address, target.seed_access, *commands, timeout_s=timeout_s)
-    fields = dict(zip(reply[::2], reply[1::2], strict=False))
-    master = Address(fields[b"ip"].decode(), int(fields[b"port"]))
+    fields = parse_hash(reply)
+    master = Address(fields["ip"].decode(), int(fields["port"]))
     (info,) = await ask(master, target.access, ("INFO", "replication"), timeout_s=timeout_s)
     if parse_info(info).get("role") != "master":
         raise ConnectionError(f"names {master}, which is not a master (any more)")
     # Sentinel lists every replication client there ever was. It knows the run id only of Redis servers.
-    known = sum(bool(dict(zip(each[::2], each[1::2], strict=False)).get(b"runid")) for each in listed)
+    known = sum(bool(parse_hash(each).get("runid")) for each in listed)
     replicas = await replicas_of(info, target.access)
-    return Topology(False, (_single_master(master, replicas, known),), int(fields[b"config-epoch"]))
+    return Topology(False, (_single_master(master, replicas, known),), int(fields["config-epoch"]))
 
 
 async def read_status(address: Address, access: Access, timeout_s: float = TIMEOUT_S) -> VoterStatus:

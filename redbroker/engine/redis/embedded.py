@@ -42,12 +42,13 @@ from pathlib import Path
 from urllib.parse import quote
 
 import anyio
-from anyio.abc import SocketStream
-from anyio.streams.buffered import BufferedByteReceiveStream
 
+from redbroker.engine.redis.connection import CommandRejected, Connection, connected, open_connection
 from redbroker.engine.redis.private_files import close_files
-from redbroker.engine.storage import StorageError, parse_info
+from redbroker.engine.redis.target import Access
+from redbroker.engine.storage import Address, StorageError, parse_info
 from redbroker.errors import ErrorCode
+from redbroker.timeouts import timeout
 
 log = logging.getLogger(__name__)
 
@@ -73,7 +74,7 @@ fault. That took a tenth of the server's CPU time. Blocks of 4 MB and more are a
 during an fsync, the server collects what it will append to its file.
 """
 LEAVE_S_MAX = 10.0
-STREAM_ERRORS = (OSError, anyio.EndOfStream, anyio.IncompleteRead, anyio.BrokenResourceError)
+ERRORS = (OSError, CommandRejected, StorageError)
 
 
 def server_binary() -> Path:
@@ -96,7 +97,7 @@ class EmbeddedServer:
         self.directory = directory
         self.socket = _socket_path(directory)
         self._umask = 0o077
-        self._holder: _Holder | None = None  # the connection; None: not connected
+        self._holder: Connection | None = None  # None: not connected
         self._process: subprocess.Popen[bytes] | None = None  # only if this process has started it
         self._next_flush_s = 0.0
 
@@ -123,14 +124,14 @@ class EmbeddedServer:
                 log.error("%s", failure.message)
                 await anyio.sleep(1)
 
-    async def _until_closed(self, holder: _Holder) -> None:
+    async def _until_closed(self, holder: Connection) -> None:
         """Wait until the server has died. Meanwhile, let it free what deleted data needs."""
         pause_s = CHECK_S
         while True:
             with anyio.move_on_after(pause_s):
-                await holder.closed()
+                await holder.closed.wait()
                 return
-            with contextlib.suppress(TimeoutError, *STREAM_ERRORS):
+            with contextlib.suppress(*ERRORS):
                 self._link()  # in case a program that cleans the temporary folder has removed it
                 pause_s = await self.free_deleted()
 
@@ -139,31 +140,28 @@ class EmbeddedServer:
 
         Returns the seconds until the next check.
         """
-        connection = _Holder(await anyio.connect_unix(self.socket))  # without a name, so it holds nothing
-        try:
-            with anyio.fail_after(ANSWER_S_MAX):
-                info = parse_info(await connection.ask("INFO", "persistence", "memory"))
-                data, file, used, resident = (int(info.get(field, 0)) for field in FIELDS)
-                if resident > 2 * used + MEMORY_BYTES_FREE and time.monotonic() >= self._next_flush_s:
-                    self._next_flush_s = time.monotonic() + RETRY_S
-                    await connection.ask("SCRIPT", "FLUSH", "SYNC")
-                if file <= 2 * data + FILE_BYTES_FREE:
-                    return CHECK_S
-                await connection.ask("BGREWRITEAOF")  # an error if another process was first
-                return CHECK_S if info.get("aof_last_bgrewrite_status") == "ok" else RETRY_S
-        finally:
-            await connection.close()
+        async with connected(Address(str(self.socket), 0), Access(), ANSWER_S_MAX) as connection, timeout(ANSWER_S_MAX):
+            (reply,) = await connection.request(("INFO", "persistence", "memory"), timeout_s=ANSWER_S_MAX)
+            info = parse_info(reply)
+            data, file, used, resident = (int(info.get(field, 0)) for field in FIELDS)
+            if resident > 2 * used + MEMORY_BYTES_FREE and time.monotonic() >= self._next_flush_s:
+                self._next_flush_s = time.monotonic() + RETRY_S
+                await connection.ask(("SCRIPT", "FLUSH", "SYNC"))
+            if file <= 2 * data + FILE_BYTES_FREE:
+                return CHECK_S
+            await connection.ask(("BGREWRITEAOF",))  # an error if another process was first
+            return CHECK_S if info.get("aof_last_bgrewrite_status") == "ok" else RETRY_S
 
     async def leave(self) -> None:
         """Disconnect. If no other process uses the server, stop it and wait until its data is on disk."""
         holder, self._holder = self._holder, None
         if holder is None:
             return
-        with contextlib.suppress(StorageError, *STREAM_ERRORS), anyio.move_on_after(LEAVE_S_MAX):
+        with contextlib.suppress(*ERRORS), anyio.move_on_after(LEAVE_S_MAX):
             async with self._start_lock():
-                if await holder.others() == 0:
-                    await holder.send("SHUTDOWN")
-                    await holder.closed()
+                (clients,) = await holder.request(("CLIENT", "LIST"), timeout_s=LEAVE_S_MAX)
+                if clients.count(f" name={HOLDER}".encode()) == 1:
+                    await holder.ask(("SHUTDOWN",))
                     await self._exited()
                     self.socket.unlink(missing_ok=True)
         await holder.close()
@@ -202,23 +200,21 @@ class EmbeddedServer:
     async def _start_lock(self) -> AsyncIterator[None]:
         """Lock the folder: only one process at a time starts the server, connects or disconnects."""
         deadline = time.monotonic() + LOAD_S_MAX
-        with self._os_errors():
-            descriptor = os.open(self.directory / "start.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
+        with contextlib.ExitStack() as stack:
+            with self._os_errors():
+                descriptor = stack.enter_context(open_lock(self.directory / "start.lock"))
             while not lock_file(descriptor):
                 if time.monotonic() > deadline:
                     raise _failure(f"Another process has been starting the server in {self.directory} for too long.")
                 await anyio.sleep(POLL_S)
             yield
-        finally:
-            os.close(descriptor)
 
-    async def _connect(self) -> _Holder | None:
+    async def _connect(self) -> Connection | None:
         """Connect to a running server. Returns None if there is none."""
         deadline = time.monotonic() + LOAD_S_MAX
         while time.monotonic() < deadline:
             try:
-                holder = await _Holder.connect(self.socket)
+                holder = await _hold(self.socket)
             except TimeoutError:
                 raise _failure(
                     f"The embedded Valkey in {self.directory} is running, but has not replied for {ANSWER_S_MAX:.0f} s."
@@ -233,19 +229,10 @@ class EmbeddedServer:
 
     def _is_running(self) -> bool:
         """Whether a server process has locked the folder."""
-        with self._alive_lock() as descriptor:
+        with self._os_errors(), open_lock(self.directory / "alive.lock") as descriptor:
             return not lock_file(descriptor)
 
-    @contextlib.contextmanager
-    def _alive_lock(self) -> Iterator[int]:
-        with self._os_errors():
-            descriptor = os.open(self.directory / "alive.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            yield descriptor
-        finally:
-            os.close(descriptor)
-
-    async def _launch(self) -> _Holder:
+    async def _launch(self) -> Connection:
         process = self._process = self._spawn(server_binary())
         deadline = time.monotonic() + LOAD_S_MAX
         try:
@@ -253,7 +240,7 @@ class EmbeddedServer:
                 if process.poll() is not None:
                     raise _failure(f"The embedded Valkey in {self.directory} does not start: {self._last_error()}")
                 with contextlib.suppress(TimeoutError):
-                    if holder := await _Holder.connect(self.socket):
+                    if holder := await _hold(self.socket):
                         return holder
                 await anyio.sleep(POLL_S)
             raise _failure(f"The embedded Valkey in {self.directory} was not ready after {LOAD_S_MAX:.0f} s.")
@@ -263,7 +250,7 @@ class EmbeddedServer:
 
     def _spawn(self, binary: Path) -> subprocess.Popen[bytes]:
         """Start the server process. It inherits the lock of the folder."""
-        with self._alive_lock() as descriptor, self._os_errors():
+        with self._os_errors(), open_lock(self.directory / "alive.lock") as descriptor:
             lock_file(descriptor)
             (self.directory / SOCKET).unlink(missing_ok=True)
             self._link(replace=True)
@@ -323,66 +310,24 @@ class EmbeddedServer:
         return f"see {self.directory / 'valkey.log'}."
 
 
-class _Holder:
-    """The connection that shows the server that this process uses it."""
+async def _hold(socket: Path) -> Connection | None:
+    """Open the connection that shows the server that this process uses it.
 
-    def __init__(self, stream: SocketStream) -> None:
-        self._stream = stream
-        self._buffered = BufferedByteReceiveStream(stream)
-
-    @classmethod
-    async def connect(cls, path: Path) -> _Holder | None:
-        """Connect to a server of this user. Returns None if there is none, or if it is loading its data or stopping.
-
-        Raises TimeoutError if it does not reply.
-        """
-        try:
-            _check_owner(path)
-            holder = cls(await anyio.connect_unix(path))
-        except OSError:
-            return None
-        try:
-            with anyio.fail_after(ANSWER_S_MAX):
-                named = await holder.ask("CLIENT", "SETNAME", f"{HOLDER}:{os.getpid()}") == b"OK"
-                if named and await holder.ask("PING") == b"PONG":  # an error while the data is loading
-                    return holder
-        except TimeoutError:
-            await holder.close()
-            raise
-        except STREAM_ERRORS:
-            pass
-        await holder.close()
+    Returns None if no server of this user runs, or if it is loading its data or stopping. Raises TimeoutError if it
+    does not reply.
+    """
+    try:
+        _check_owner(socket)
+        with contextlib.ExitStack() as on_error:
+            holder = await open_connection(Address(str(socket), 0), Access(), timeout_s=ANSWER_S_MAX)
+            on_error.callback(holder.abort, ConnectionError("not ready"))
+            await holder.request(("CLIENT", "SETNAME", f"{HOLDER}:{os.getpid()}"), ("PING",), timeout_s=ANSWER_S_MAX)
+            on_error.pop_all()
+    except TimeoutError:
+        raise
+    except (OSError, CommandRejected):
         return None
-
-    async def send(self, *words: str) -> None:
-        encoded = [word.encode() for word in words]
-        await self._stream.send(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in encoded))
-
-    async def ask(self, *words: str) -> bytes:
-        """Return the reply as bytes. An error begins with `-`."""
-        await self.send(*words)
-        line = await self._buffered.receive_until(b"\r\n", 65_536)
-        if line[:1] != b"$":
-            return line.removeprefix(b"+")
-        body = await self._buffered.receive_exactly(int(line[1:]) + 2)
-        return body[:-2]
-
-    async def others(self) -> int:
-        """How many other processes use the server."""
-        own = await self.ask("CLIENT", "ID")
-        clients = (await self.ask("CLIENT", "LIST")).decode(errors="replace").splitlines()
-        holders = [line for line in clients if f" name={HOLDER}" in line]
-        return sum(not line.startswith(f"id={own.decode().lstrip(':')} ") for line in holders)
-
-    async def closed(self) -> None:
-        """Wait until the server closes the connection: it is stopping, or has died."""
-        with contextlib.suppress(*STREAM_ERRORS):
-            while True:
-                await self._buffered.receive()
-
-    async def close(self) -> None:
-        with contextlib.suppress(*STREAM_ERRORS):
-            await self._stream.aclose()
+    return holder
 
 
 def _socket_path(directory: Path) -> Path:
@@ -402,6 +347,16 @@ def _check_owner(socket: Path) -> None:
     """
     if socket.lstat().st_uid != os.geteuid():
         raise _failure(f"The socket {socket} belongs to another user. fix: choose another data folder in storage_url.")
+
+
+@contextlib.contextmanager
+def open_lock(path: Path) -> Iterator[int]:
+    """Open or create a file for `lock_file`. The lock ends with the block, unless a process has inherited it."""
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
 
 
 def lock_file(descriptor: int) -> bool:

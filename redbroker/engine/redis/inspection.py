@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 from redbroker.engine.cluster.pressure import memory_share
 from redbroker.engine.redis.checks import CONFIGS, Finding, check_replica, check_server, check_version
-from redbroker.engine.redis.discovery import ask, reason
+from redbroker.engine.redis.discovery import ask, read_info, read_pairs, reason
 from redbroker.engine.redis.quorum_checks import QUORUM_CONFIGS, check_copies, check_copy, check_voters
 from redbroker.engine.redis.rights import CHECK, missing_rules, questions
 from redbroker.engine.storage import Address, Argument, parse_info, read_address
@@ -57,7 +57,7 @@ async def inspect(storage: RedisStorage, settings: Settings, durability: Durabil
         state, pairs = states.get(server), configs.get(server)
         info = parse_info(reply) | ({} if state is None or isinstance(state, KafkaError) else parse_info(state))
         check_version(server, info)
-        config = _config(pairs) if pairs and not isinstance(pairs, KafkaError) else None
+        config = read_pairs(pairs) if pairs and not isinstance(pairs, KafkaError) else None
         expected = durability.replicas(slots[server]) if durability and server in slots else None
         role = roles.get(server)
         if isinstance(role, KafkaError) and not role.retriable and info.get("connected_slaves", "0") != "0":
@@ -122,7 +122,7 @@ async def _inspect_replica(address: Address, storage: RedisStorage, settings: Se
             Finding("note", str(address), f"this replica could not be checked ({reason(error)})",
                     "after a failover, its settings decide what can be lost", "use the same settings as on its master")
         ]  # fmt: skip
-    known = _config(pairs) if pairs and storage.reads_config else None
+    known = read_pairs(pairs) if pairs and storage.reads_config else None
     fields = parse_info(info)
     findings = check_replica(str(address), fields, known, voters=storage.keeps_in_sync)
     findings += check_copy(str(address), fields, known, storage.topology.quorum)
@@ -156,10 +156,10 @@ async def check_quorum(opened: Storage) -> list[Finding]:
 async def _read_clock(name: str, access: Access) -> float | str:
     """How many seconds its clock is ahead of this one, or why it does not respond."""
     try:
-        (server,) = await ask(read_address(name), access, ("INFO", "server"), timeout_s=REPLICA_TIMEOUT_S)
+        server = await read_info(read_address(name), access, "server", REPLICA_TIMEOUT_S)
     except (OSError, KafkaError) as error:
         return reason(error)
-    return int(parse_info(server).get("server_time_usec", 0)) / 1_000_000 - time.time()
+    return int(server.get("server_time_usec", 0)) / 1_000_000 - time.time()
 
 
 async def check_memory(storage: Storage, settings: Settings) -> list[Finding]:
@@ -217,10 +217,6 @@ def _memory(
 
 def _configs(storage: RedisStorage) -> tuple[str, ...]:
     return CONFIGS + QUORUM_CONFIGS if storage.keeps_in_sync else CONFIGS
-
-
-def _config(pairs: list[bytes]) -> dict[str, str]:
-    return dict(zip(map(bytes.decode, pairs[::2]), map(bytes.decode, pairs[1::2]), strict=True))
 
 
 async def _replies(storage: Storage, *command: str) -> dict[str, Any]:

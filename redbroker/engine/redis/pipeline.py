@@ -22,16 +22,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
 import hiredis
 
+from redbroker.background import stop
+from redbroker.backoff import Backoff
 from redbroker.config import Settings
-from redbroker.engine.redis.command import Command, ControlCommand, FailFastCommand, end_control_commands
-from redbroker.engine.redis.connection import Connection
+from redbroker.engine.redis.command import Command, ControlCommand, FailFastCommand
+from redbroker.engine.redis.connection import Connection, Owner
 from redbroker.engine.storage import Address, Argument, StorageError
 from redbroker.errors import ErrorCode
 from redbroker.metrics import RedisStats
@@ -72,7 +73,7 @@ class Router(Protocol):
         """From now on, count all replication clients as replicas: their names are unknown."""
 
 
-class Pipeline:
+class Pipeline(Owner):
     """Sends commands to one node, and reconnects."""
 
     log_level = logging.WARNING
@@ -98,6 +99,13 @@ class Pipeline:
         self._fail_fast_s = min(self._timeout_s / 10, self._retry_s)
         self._slow_timeout_s = self._slow_until_s = 0.0
 
+    def __repr__(self) -> str:
+        state, pending = "disconnected", 0
+        if self.connection is not None:
+            state, pending = "connected" if self._hangs_since_s is None else "silent", len(self.connection.pending)
+        retired = ", retired" if self.retired else ""
+        return f"<{type(self).__name__} {self.address}: {state}{retired}, {pending} pending, {len(self._queue)} queued>"
+
     # --- connected -------------------------------------------------------------------------------------------
 
     def connect(self) -> asyncio.Task[None]:
@@ -107,7 +115,7 @@ class Pipeline:
         return self._connecting
 
     async def _connect(self) -> None:
-        pause_s = RECONNECT_FIRST_S
+        backoff = Backoff(RECONNECT_FIRST_S, RECONNECT_LONGEST_S, jitter=(0.5, 1.0))
         while self.connection is None and not self.retired:
             try:
                 self._connected(await self._router.open_connection(self))
@@ -117,8 +125,7 @@ class Pipeline:
                     log.log(self.log_level, "Cannot connect to Redis %s: %s", self.address, str(error) or "no reply")
                 self.error = error
                 self._router.refresh_soon()
-                await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
-                pause_s = min(2 * pause_s, RECONNECT_LONGEST_S)
+                await backoff.pause()
 
     def _connected(self, connection: Connection) -> None:
         if connection.closed.is_set():
@@ -189,7 +196,7 @@ class Pipeline:
     def lost(self, connection: Connection, error: Exception) -> None:
         """Queue the commands that may be sent again, and fail the others."""
         if connection is not self.connection:  # lost during its login
-            end_control_commands(connection.pending, error)
+            super().lost(connection, error)
             return
         self._check_recovery(connection)
         self.connection, self.error = None, error
@@ -361,9 +368,7 @@ class Pipeline:
         self.retired = True
         if self._timer is not None:
             self._timer.cancel()
-        if self._connecting is not None:
-            self._connecting.cancel()
-            await asyncio.wait([self._connecting])
+        await stop(self._connecting)
         connection, self.connection = self.connection, None
         self.submit = self._enqueue
         commands = [*self._queue, *(self._unanswered(connection) if connection else ())]
@@ -372,5 +377,4 @@ class Pipeline:
             if not (isinstance(command, ControlCommand) or command.done()):
                 command.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER, "The storage was closed.")
         if connection is not None:
-            connection.abort(ConnectionError("closed"))
-            await connection.closed.wait()
+            await connection.close()

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import hiredis
 
+from redbroker.background import stop
 from redbroker.config import Settings
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.redis.acked_pipeline import AckedCommand, AckedPipeline
@@ -536,10 +537,7 @@ class RedisStorage:
     async def close(self) -> None:
         """Close every connection. Pending commands fail with NOT_LEADER_OR_FOLLOWER."""
         self._closed = True
-        background = [*self._confirming.values(), *filter(None, (self._refreshing, self._renewing))]
-        for task in background:
-            task.cancel()
-        await asyncio.gather(*background, return_exceptions=True)
+        await stop(*self._confirming.values(), self._refreshing, self._renewing)
         for routes in (self._routes, self._acked_routes):
             for route in routes:
                 if isinstance(route, RetryQueue):

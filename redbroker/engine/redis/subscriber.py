@@ -18,8 +18,7 @@ from typing import Any, Protocol
 
 import hiredis
 
-from redbroker.engine.redis.command import Command, end_control_commands
-from redbroker.engine.redis.connection import Connection, open_connection
+from redbroker.engine.redis.connection import Connection, Owner, open_connection
 from redbroker.engine.redis.resp import encode
 from redbroker.engine.redis.target import Access
 from redbroker.engine.redis.topology import Topology
@@ -67,7 +66,7 @@ class MessageConnection(Connection):
         self._transport.write(b"".join(_encoded(arguments) for arguments in commands))
 
 
-class Subscriber:
+class Subscriber(Owner):
     """The subscriptions at one node."""
 
     def __init__(self, listener: Listener, address: Address, timeout_s: float) -> None:
@@ -146,17 +145,9 @@ class Subscriber:
         connection.write((b"PING",))
         self._timer = loop.call_later(min(PING_S, self._timeout_s / 3), self._ping)
 
-    # --- called by the connection ------------------------------------------------------------------------------
-
-    def sending(self) -> None:
-        """PING detects a node that hangs."""
-
-    def rejected(self, command: Command, error: hiredis.ReplyError) -> None:
-        """Never called: an error is the result of a control command."""
-
     def lost(self, connection: Connection, error: Exception) -> None:
         """Report the lost connection."""
-        end_control_commands(connection.pending, error)
+        super().lost(connection, error)
         if self._timer is not None:
             self._timer.cancel()
         if self._connection is not None:
@@ -169,8 +160,7 @@ class Subscriber:
         if self._timer is not None:
             self._timer.cancel()
         if connection is not None:
-            connection.abort(ConnectionError("closed"))
-            await connection.closed.wait()
+            await connection.close()
 
 
 def _encoded(arguments: Iterable[bytes]) -> bytes:

@@ -13,8 +13,9 @@ from redbroker.engine import Engine
 from redbroker.engine.redis.acked_pipeline import WAIT_SLICE_MS
 from redbroker.engine.slots import SLOTS, key_slot
 from redbroker.errors import ErrorCode, KafkaError
+from tests.engine.redis.replicated import BINARIES, stopped
 from tests.support.clusters import a_cluster, a_master
-from tests.support.servers import Server, redis_binary, valkey_binary, wait_until
+from tests.support.servers import Server, wait_until
 from tests.support.storages import ONCE, Load, keys_of, opened
 from tests.support.waiting import until
 
@@ -42,8 +43,7 @@ async def test_a_replica_that_hangs_is_not_counted_and_each_call_keeps_its_timeo
     async with opened(master.url) as storage:
         loop = asyncio.get_running_loop()
         await storage.run_acked(ONCE, keys_of("warm"), [1, b""], replicas=1, timeout_ms=1000)
-        replica.stop()
-        try:
+        with stopped(replica):
             start = loop.time()
             short = [storage.run_acked(ONCE, keys_of(f"a{i}"), [1, b""], replicas=1, timeout_ms=100) for i in range(9)]
             long = storage.run_acked(ONCE, keys_of("long"), [1, b""], replicas=1, timeout_ms=5000)
@@ -56,14 +56,10 @@ async def test_a_replica_that_hangs_is_not_counted_and_each_call_keeps_its_timeo
                 await rejected
             assert failed.value.code is ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
             assert not long.done()
-        finally:
-            replica.cont()
         assert await long == (1, 1)
 
 
-async def test_after_a_lost_replica_connection_the_next_wait_decides(
-    pair: tuple[Server, Server],
-) -> None:
+async def test_after_a_lost_replica_connection_the_next_wait_decides(pair: tuple[Server, Server]) -> None:
     master, _ = pair
     async with opened(master.url) as storage:
         assert await storage.run_acked(ONCE, keys_of("gone"), [1, b""], replicas=1, timeout_ms=1000) == (1, 1)
@@ -119,13 +115,9 @@ async def test_an_unacknowledged_write_is_sent_again_before_a_later_rejected_one
         assert other.command("HGET", keys[1], "duplicates") is None
 
 
-@pytest.mark.parametrize("binary", [valkey_binary(), redis_binary()])
-async def test_a_master_that_was_a_replica_meanwhile_does_not_confirm_earlier_writes(
-    binary: str | None,
-) -> None:
+@pytest.mark.parametrize("binary", BINARIES)
+async def test_a_master_that_was_a_replica_meanwhile_does_not_confirm_earlier_writes(binary: str) -> None:
     """WAIT counts replicas of the present history, and a worker that was paused does not see it change."""
-    if binary is None:
-        pytest.skip("no redis-server here")
     with Server(binary=binary) as other, a_master(binary=binary) as (master, replica):
         async with opened(master.url) as storage:
             log, state = keys = keys_of("twice")
@@ -146,16 +138,13 @@ async def test_a_master_that_was_a_replica_meanwhile_does_not_confirm_earlier_wr
             assert master.command("HGET", state, "duplicates") is None
 
 
-@pytest.mark.parametrize("binary", [valkey_binary(), redis_binary()])
-async def test_acks_all_waits_for_a_replica_that_was_down_when_the_worker_started(binary: str | None) -> None:
+@pytest.mark.parametrize("binary", BINARIES)
+async def test_acks_all_waits_for_a_replica_that_was_down_when_the_worker_started(binary: str) -> None:
     """The worker starts after a failover, before the old master is back."""
-    if binary is None:
-        pytest.skip("no redis-server here")
     with a_cluster(3, 1, binary=binary) as cluster:
         old = cluster.master_of(0)
         new, witness = cluster.replica_of(old), cluster.master_of(SLOTS - 1)
-        old.stop()
-        try:
+        with stopped(old):
             new.command("CLUSTER", "FAILOVER", "TAKEOVER")
             alone = [new.port]
 
@@ -167,5 +156,3 @@ async def test_acks_all_waits_for_a_replica_that_was_down_when_the_worker_starte
             wait_until(replaced, 20, what="the old master fails and its replica is alone")
             async with Engine.open(Settings(storage_url=witness.url)) as engine:
                 assert (engine.durability.copies_default, engine.durability.replicas_max) == (2, 1)
-        finally:
-            old.cont()

@@ -10,13 +10,14 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from redis.credentials import CredentialProvider, StreamingCredentialProvider
+import redis.credentials
+from redis.credentials import CredentialProvider, UsernamePasswordCredentialProvider
 
 from redbroker import Admin, Consumer, Producer, RedBroker
 from redbroker.client.blocking import Producer as BlockingProducer
 from redbroker.config import Settings, SettingsError
 from redbroker.engine.redis import credentials, login_renewal
-from redbroker.engine.redis.connection import ControlOwner, open_connection
+from redbroker.engine.redis.connection import open_connection
 from redbroker.engine.redis.credentials import Credentials
 from redbroker.engine.redis.exposure import accepts_anyone
 from redbroker.engine.redis.storage import RedisStorage
@@ -45,8 +46,8 @@ class Provider(CredentialProvider):
         return self.login
 
 
-class Streaming(Provider, StreamingCredentialProvider):
-    """Reports a new login, as that of redis-entraid does."""
+class Streaming(Provider, getattr(redis.credentials, "StreamingCredentialProvider", object)):
+    """Reports a new login, as that of redis-entraid does. redis-py 5.0 lacks the base class."""
 
     def on_next(self, callback: Callable[[object], None]) -> None:
         self.report = callback
@@ -107,7 +108,7 @@ async def test_a_changed_password_file_is_used_for_open_connections(
 async def test_a_connection_that_is_lost_meanwhile_does_not_delay_the_others(valkey: Server) -> None:
     provider, address = Provider("default", "old"), Address("127.0.0.1", valkey.port)
     access = parse_target(Settings(storage_url=valkey.url, credential_provider=provider)).access
-    lost, kept = [await open_connection(address, access, ControlOwner(), timeout_s=1) for _ in range(2)]
+    lost, kept = [await open_connection(address, access, timeout_s=1) for _ in range(2)]
     lost.abort(ConnectionError("as a test"))
     await lost.closed.wait()
     provider.login = ("default", "new")
@@ -202,6 +203,8 @@ async def test_a_provider_may_be_asynchronous_or_named() -> None:
             return "user", "token"
 
     assert await Credentials(Asynchronous()).login() == ("user", b"token")
+    assert await Credentials(UsernamePasswordCredentialProvider("user", "token")).login() == ("user", b"token")
+    assert await Credentials(UsernamePasswordCredentialProvider(password="token")).login() == ("", b"token")
     assert await Credentials(f"{__name__}:named").login() == ("named", b"token")
     for wrong in ("no_such_module:x", f"{__name__}:missing", "os:getcwd", "user:password", "user:pass!word"):
         with pytest.raises(StorageError, match=r"credential_provider cannot .*; fix: name a function") as failed:

@@ -9,8 +9,8 @@ import pytest
 from redbroker.config import Settings
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.storage import StorageError, parse_info
-from tests.support.clusters import SLOTS, Cluster, a_sentinel
-from tests.support.servers import Server, started, wait_until
+from tests.support.clusters import SLOTS, Cluster, a_master, a_sentinel
+from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, opened
 from tests.support.waiting import until
 
@@ -52,10 +52,7 @@ async def test_unreachable_seeds_are_ignored(cluster: Cluster) -> None:
 
 
 async def test_an_old_master_that_returns_after_a_failover_is_not_used(caplog: pytest.LogCaptureFixture) -> None:
-    old = Server()
-    new = Server("--replicaof", f"127.0.0.1 {old.port}")
-    with started([old, new]):
-        await asyncio.to_thread(wait_until, lambda: "state=online" in old.info("slave0"))
+    with a_master() as (old, new):
         url = f"redis://{old.address},{new.address}"
         async with opened(url) as storage:
             old.kill()

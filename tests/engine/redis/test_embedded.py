@@ -19,6 +19,7 @@ from redis.retry import Retry
 from redbroker.engine.redis import embedded
 from redbroker.engine.redis.embedded import EmbeddedServer, server_binary
 from redbroker.engine.storage import StorageError
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.anyio
 
@@ -31,6 +32,17 @@ async def folder(tmp_path):
     if server.socket.exists():
         with contextlib.suppress(redis.ConnectionError):
             client(server).shutdown()
+
+
+@pytest.fixture
+async def server(folder):
+    """A running server with the key `k`."""
+    server = EmbeddedServer(folder)
+    await server.start()
+    with client(server) as connection:
+        connection.set("k", "v")
+    yield server
+    await server.leave()
 
 
 def client(server: EmbeddedServer) -> redis.Redis:
@@ -54,7 +66,7 @@ async def test_a_cancelled_start_stops_the_server(folder, monkeypatch):
     async def never_answers(path):
         return None
 
-    monkeypatch.setattr(embedded._Holder, "connect", never_answers)
+    monkeypatch.setattr(embedded, "_hold", never_answers)
     server = EmbeddedServer(folder)
     with anyio.move_on_after(0.2):
         await server.start()
@@ -62,12 +74,8 @@ async def test_a_cancelled_start_stops_the_server(folder, monkeypatch):
     server._process.wait(10)
 
 
-async def test_data_survives_a_restart_and_no_process_is_left(folder):
-    server = EmbeddedServer(folder)
-    await server.start()
+async def test_data_survives_a_restart_and_no_process_is_left(server):
     pid = process_id(server)
-    with client(server) as connection:
-        connection.set("k", "v")
     await server.leave()
     assert not running(pid)
     await server.start()
@@ -76,16 +84,13 @@ async def test_data_survives_a_restart_and_no_process_is_left(folder):
         assert connection.config_get("appendfsync", "maxmemory-policy") == {
             "appendfsync": "everysec", "maxmemory-policy": "noeviction",
         }  # fmt: skip
-    await server.leave()
 
 
-async def test_the_last_process_stops_the_server(folder):
-    first, second = EmbeddedServer(folder), EmbeddedServer(folder)
-    await first.start()
+async def test_the_last_process_stops_the_server(server, folder):
+    second, pid = EmbeddedServer(folder), process_id(server)
     await second.start()
-    pid = process_id(first)
     assert process_id(second) == pid
-    await first.leave()
+    await server.leave()
     assert running(pid)
     await second.leave()
     assert not running(pid)
@@ -135,68 +140,52 @@ async def test_the_server_of_a_killed_process_is_used_by_the_next(folder):
     assert not running(pid)
 
 
-async def test_a_server_that_dies_is_restarted_by_one_process(folder):
-    first, second = EmbeddedServer(folder), EmbeddedServer(folder)
-    await first.start()
+async def test_a_server_that_dies_is_restarted_by_one_process(server, folder):
+    second, pid = EmbeddedServer(folder), process_id(server)
     await second.start()
-    pid = process_id(first)
-    with client(first) as connection:
-        connection.set("k", "v")
     async with anyio.create_task_group() as group:
-        group.start_soon(first.watch)
+        group.start_soon(server.watch)
         group.start_soon(second.watch)
         await anyio.lowlevel.checkpoint()
         os.kill(pid, signal.SIGKILL)
-        with anyio.fail_after(5):
-            while True:
-                if len(holders(first)) == 2:
-                    break
-                await anyio.sleep(0.01)
+        await until(lambda: len(holders(server)) == 2)
         group.cancel_scope.cancel()
-    assert process_id(first) != pid
-    with client(first) as connection:
+    assert process_id(server) != pid
+    with client(server) as connection:
         assert connection.get("k") == "v"
-    await first.leave()
     await second.leave()
 
 
 def holders(server: EmbeddedServer) -> list[str]:
     try:
         with client(server) as connection:
-            return [each["name"] for each in connection.client_list() if each["name"].startswith("redbroker")]
+            return [each["name"] for each in connection.client_list() if each["name"].startswith("redbroker-")]
     except (redis.ConnectionError, redis.BusyLoadingError):
         return []
 
 
-def rewrites(server: EmbeddedServer) -> int:
+def persistence(server: EmbeddedServer) -> dict[str, int]:
     with client(server) as connection:
-        return connection.info("persistence")["aof_rewrites"]
+        return connection.info("persistence")
 
 
 async def rewritten(server: EmbeddedServer) -> None:
     """Wait until the server has rewritten its file once, or has failed to."""
-    with client(server) as connection, anyio.fail_after(10):
-        while True:
-            info = connection.info("persistence")
-            if info["aof_rewrites"] and not info["aof_rewrite_in_progress"]:
-                return
-            await anyio.sleep(0.01)
+    await until(lambda: (info := persistence(server))["aof_rewrites"] and not info["aof_rewrite_in_progress"])
 
 
 def child(pid: int) -> int:
     return int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
 
 
-async def test_the_file_is_rewritten_if_most_of_it_is_deleted(folder, monkeypatch):
+async def test_the_file_is_rewritten_if_most_of_it_is_deleted(server, folder, monkeypatch):
     monkeypatch.setattr(embedded, "FILE_BYTES_FREE", 100_000)
     monkeypatch.setattr(embedded, "CHECK_S", 0.01)
-    server = EmbeddedServer(folder)
-    await server.start()
     with client(server) as connection:
         for number in range(50):
             connection.set(f"k{number}", "v" * 20_000)
     assert await server.free_deleted() == embedded.CHECK_S
-    assert rewrites(server) == 0  # the file has grown from nothing, but all of it is data
+    assert persistence(server)["aof_rewrites"] == 0  # the file has grown from nothing, but all of it is data
     async with anyio.create_task_group() as group:
         group.start_soon(server.watch)
         with client(server) as connection:
@@ -204,22 +193,19 @@ async def test_the_file_is_rewritten_if_most_of_it_is_deleted(folder, monkeypatc
         await rewritten(server)
         assert sum(file.stat().st_size for file in (folder / "appendonlydir").iterdir()) < 100_000
         group.cancel_scope.cancel()
-    assert rewrites(server) == 1
+    assert persistence(server)["aof_rewrites"] == 1
     await server.leave()
     await server.start()
     with client(server) as connection:
         assert connection.get("k0") == "v" * 20_000
-    await server.leave()
 
 
 def resident_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-async def test_the_memory_of_deleted_data_returns_to_the_system(folder, monkeypatch):
+async def test_the_memory_of_deleted_data_returns_to_the_system(server, monkeypatch):
     monkeypatch.setattr(embedded, "MEMORY_BYTES_FREE", 10_000_000)
-    server = EmbeddedServer(folder)
-    await server.start()
     pid = process_id(server)
     with client(server) as connection:
         for number in range(500):
@@ -233,29 +219,22 @@ async def test_the_memory_of_deleted_data_returns_to_the_system(folder, monkeypa
                     break
                 await anyio.sleep(0.01)
         assert connection.get("k499") == "v" * 100_000
-    await server.leave()
 
 
-async def test_after_a_failed_rewrite_the_next_one_waits(folder, monkeypatch):
+async def test_after_a_failed_rewrite_the_next_one_waits(server, monkeypatch):
     monkeypatch.setattr(embedded, "FILE_BYTES_FREE", -(1 << 40))
-    server = EmbeddedServer(folder)
-    await server.start()
     pid = process_id(server)
     with client(server) as connection:
-        connection.set("k", "v")
         connection.config_set("rdb-key-save-delay", 10_000_000)
         assert await server.free_deleted() == embedded.CHECK_S
         os.kill(child(pid), signal.SIGKILL)
         await rewritten(server)
         assert await server.free_deleted() == embedded.RETRY_S
         connection.config_set("rdb-key-save-delay", 0)
-    await server.leave()
 
 
-async def test_a_server_that_hangs_is_reported(folder, monkeypatch):
-    first, second = EmbeddedServer(folder), EmbeddedServer(folder)
-    await first.start()
-    pid = process_id(first)
+async def test_a_server_that_hangs_is_reported(server, folder, monkeypatch):
+    second, pid = EmbeddedServer(folder), process_id(server)
     os.kill(pid, signal.SIGSTOP)
     monkeypatch.setattr(embedded, "ANSWER_S_MAX", 0.2)
     try:
@@ -267,28 +246,18 @@ async def test_a_server_that_hangs_is_reported(folder, monkeypatch):
     await second.start()
     assert process_id(second) == pid
     await second.leave()
-    await first.leave()
 
 
-async def test_a_log_that_ends_within_a_write_is_loaded(folder):
-    server = EmbeddedServer(folder)
-    await server.start()
-    with client(server) as connection:
-        connection.set("k", "v")
+async def test_a_log_that_ends_within_a_write_is_loaded(server, folder):
     await server.leave()
     [log] = (folder / "appendonlydir").glob("*.incr.aof")
     log.write_bytes(log.read_bytes() + b"*3\r\n$3\r\nSET\r\n$1\r\nx")
     await server.start()
     with client(server) as connection:
         assert connection.get("k") == "v"
-    await server.leave()
 
 
-async def test_the_error_for_a_broken_log_quotes_the_server(folder):
-    server = EmbeddedServer(folder)
-    await server.start()
-    with client(server) as connection:
-        connection.set("k", "v")
+async def test_the_error_for_a_broken_log_quotes_the_server(server, folder):
     await server.leave()
     [log] = (folder / "appendonlydir").glob("*.incr.aof")
     log.write_bytes(b"*9nonsense" + log.read_bytes())
@@ -308,9 +277,7 @@ async def test_a_path_that_is_too_long_for_a_socket_works(long_folder):
         link, pid, holder = server.socket.lstat(), process_id(server), server._holder
         group.start_soon(server.watch)
         os.kill(pid, signal.SIGKILL)
-        with anyio.fail_after(5):
-            while server._holder in (None, holder):  # noqa: ASYNC110
-                await anyio.sleep(0.01)
+        await until(lambda: server._holder not in (None, holder))
         assert process_id(server) != pid
         assert server.socket.lstat() == link, "another user could take its place while it does not exist"
         group.cancel_scope.cancel()
@@ -331,7 +298,7 @@ async def test_the_socket_of_an_earlier_version_is_used_and_later_replaced(long_
     await new.start()
     assert process_id(new) == process_id(old)
     os.kill(process_id(old), signal.SIGKILL)
-    await old._holder.closed()
+    await old._holder.closed.wait()
     await new.start()
     assert new.socket.is_symlink()
     await new.leave()
@@ -387,15 +354,12 @@ async def test_a_full_disk_is_reported(tmp_path, monkeypatch):
         await EmbeddedServer(tmp_path / "data").start()
 
 
-async def test_no_second_server_starts_in_a_locked_folder(folder, monkeypatch):
-    server = EmbeddedServer(folder)
-    await server.start()
+async def test_no_second_server_starts_in_a_locked_folder(server, folder, monkeypatch):
     hidden = server.socket.rename(folder / "hidden.sock")
     monkeypatch.setattr(embedded, "LOAD_S_MAX", 0.1)
     with pytest.raises(StorageError, match=r"The server in .* does not reply"):
         await EmbeddedServer(folder).start()
     hidden.rename(server.socket)
-    await server.leave()
 
 
 def test_a_platform_without_a_server_is_reported(monkeypatch):

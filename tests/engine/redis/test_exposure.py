@@ -5,12 +5,7 @@ from __future__ import annotations
 import pytest
 
 from redbroker.config import Settings
-from redbroker.engine.redis.exposure import (
-    accepts_anyone,
-    check_encryption,
-    check_exposure,
-    check_version,
-)
+from redbroker.engine.redis.exposure import accepts_anyone, check_encryption, check_exposure, check_version
 from redbroker.engine.redis.target import Access, parse_target
 from redbroker.engine.redis.tls import StorageTls
 from redbroker.engine.storage import Address

@@ -6,7 +6,7 @@ The voter here has no keeper, so each test writes the copy list itself.
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import itertools
 import time
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
@@ -24,12 +24,14 @@ from redbroker.engine.redis.target import Access
 from redbroker.engine.scripts import script
 from redbroker.errors import KafkaError
 from redbroker.machines.quorum.state import QuorumState, Shard
+from tests.engine.redis.replicated import stopped
 from tests.support.clusters import a_master
 from tests.support.replication_client import replication_client
 from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, opened
 
 pytestmark = pytest.mark.anyio
+STEPS = itertools.count(1)
 
 
 @pytest.fixture(scope="module")
@@ -58,22 +60,8 @@ async def storage(copies: list[Server], tmp_path: Path) -> AsyncIterator[RedisSt
 
 def name(master: Server, required: list[Server]) -> None:
     """Write the copy list of the master."""
-    name.step += 1  # type: ignore[attr-defined]
     names = " ".join(each.address for each in required)
-    master.command("EVAL", script("name_copies").source, 1, copies_key(), 1, 1, name.step, names)  # type: ignore[attr-defined]
-
-
-name.step = 0  # type: ignore[attr-defined]
-
-
-@contextlib.contextmanager
-def stopped(server: Server) -> Iterator[None]:
-    """Stop a server during the block."""
-    server.stop()
-    try:
-        yield
-    finally:
-        server.cont()
+    master.command("EVAL", script("name_copies").source, 1, copies_key(), 1, 1, next(STEPS), names)
 
 
 async def acked(storage: RedisStorage, key: str, number: int = 1, replicas: int = 1, timeout_ms: int = 5_000) -> int:

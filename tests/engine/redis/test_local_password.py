@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from redbroker.config import Settings
-from redbroker.engine.redis.connection import ControlOwner, open_connection
+from redbroker.engine.redis.connection import open_connection
 from redbroker.engine.redis.local_password import ensure_password, password_for, publish, withdraw
 from redbroker.engine.redis.target import Access, parse_target
 from redbroker.engine.storage import Address, StorageError
@@ -59,7 +59,7 @@ def test_a_link_of_another_user_does_not_choose_what_is_sent(password: str, tmp_
 @pytest.mark.anyio
 async def test_a_server_without_a_password_accepts_one_that_was_found(valkey: Server) -> None:
     address = Address("127.0.0.1", valkey.port)
-    connection = await open_connection(address, Access(password="x", optional=True), ControlOwner(), timeout_s=5)
+    connection = await open_connection(address, Access(password="x", optional=True), timeout_s=5)
     connection.abort(ConnectionError("done"))
     with pytest.raises(StorageError, match="has no password for the default user"):
-        await open_connection(address, Access(password="x"), ControlOwner(), timeout_s=5)
+        await open_connection(address, Access(password="x"), timeout_s=5)

@@ -22,8 +22,10 @@ from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.slots import key_slot
 from redbroker.errors import KafkaError
 from redbroker.wire.records import Record, build_batch
+from tests.engine.redis.replicated import stopped
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.servers import Server
+from tests.support.storages import opened
 
 pytestmark = pytest.mark.anyio
 
@@ -142,8 +144,7 @@ async def test_a_master_that_hangs_delays_only_the_first_read_of_others(spread: 
     if met:
         assert await spread.answered() == list(range(PARTITIONS))
     hanging = spread.masters[0]
-    hanging.stop()
-    try:
+    with stopped(hanging):
         assert await spread.answered() == spread.others(hanging)
         assert HANG_S - TICK_S <= spread.took_s < HANG_MAX_S
         took_s, missed = [], 0
@@ -158,8 +159,6 @@ async def test_a_master_that_hangs_delays_only_the_first_read_of_others(spread: 
         for number in spread.others(hanging):
             await spread.append(number)
         assert await spread.answered(1) == spread.others(hanging)
-    finally:
-        hanging.cont()
     await spread.read_again()
     for number in spread.of(hanging):
         await spread.append(number)
@@ -264,15 +263,19 @@ async def test_a_read_waits_longer_for_a_single_master() -> None:
 async def test_a_process_starts_while_a_master_is_silent(masters_alone: Cluster) -> None:
     has_metadata = masters_alone.master_of(key_slot(b"{meta}"))
     silent = next(node for node in masters_alone.nodes if node is not has_metadata)
-    silent.stop()
-    try:
+    with stopped(silent):
         began_s = time.monotonic()
-        storage = await RedisStorage.open(Settings(storage_url=masters_alone.url))
-        took_s = time.monotonic() - began_s
-        await storage.close()
-    finally:
-        silent.cont()
-    assert took_s < 2, "storage_timeout_ms is 5 s"
+        async with opened(masters_alone.url):
+            assert time.monotonic() - began_s < 2, "storage_timeout_ms is 5 s"
+
+
+async def test_a_pipeline_shows_its_state_and_no_password() -> None:
+    with Server(password="secret") as server:
+        async with opened(server.url) as storage:
+            [node] = storage._nodes.values()
+            storage.call(b"k", "SET", "k", "secret")
+            assert repr(node.pipeline) == f"<Pipeline {server.address}: connected, 1 pending, 0 queued>"
+    assert repr(node.pipeline) == f"<Pipeline {server.address}: disconnected, retired, 0 pending, 0 queued>"
 
 
 class SlowNetwork:

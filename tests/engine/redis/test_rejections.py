@@ -2,38 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine.cluster.rejections import REJECTIONS, reason_of
 from redbroker.engine.redis.inspection import inspect
-from redbroker.engine.redis.storage import RedisStorage
+from tests.engine.redis.replicated import BINARIES
 from tests.support.clusters import a_cluster
-from tests.support.servers import Server, redis_binary, valkey_binary
+from tests.support.servers import Server
+from tests.support.storages import opened
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.anyio
 
 
-@pytest.mark.parametrize("find", [valkey_binary, redis_binary])
-async def test_each_reason_has_a_name_while_it_lasts(find: Callable[[], str | None]) -> None:
-    binary = find()
-    if binary is None:
-        pytest.skip("redis-server is not installed")
+@pytest.mark.parametrize("binary", BINARIES)
+async def test_each_reason_has_a_name_while_it_lasts(binary: str) -> None:
+    async def reasons() -> list[str]:
+        return list((await storage.rejections(5)).values())
+
+    async def risks() -> list[str]:
+        return [each.sentence for each in await inspect(storage, storage.settings) if each.level == "risk"]
+
     with Server("--appendonly", "yes", "--save", "3600 1000000", binary=binary) as server:
-        settings = Settings(storage_url=server.url)
-        storage = await RedisStorage.open(settings)
-
-        async def reasons() -> list[str]:
-            return list((await storage.rejections(5)).values())
-
-        async def risks() -> list[str]:
-            return [each.sentence for each in await inspect(storage, settings) if each.level == "risk"]
-
-        try:
+        async with opened(server.url) as storage:
             assert await reasons() == []
             (server.directory / "dump.rdb").mkdir()  # a folder in its place, so no snapshot can be written
             server.command("BGSAVE")
@@ -52,14 +45,11 @@ async def test_each_reason_has_a_name_while_it_lasts(find: Callable[[], str | No
             assert await risks() == ["it is a replica"]
             server.command("REPLICAOF", "NO", "ONE")
             assert await reasons() == []
-        finally:
-            await storage.close()
 
 
 async def test_a_cluster_without_a_slot_rejects_writes_on_all_masters() -> None:
     with a_cluster(3, 0) as cluster:
-        storage = await RedisStorage.open(Settings(storage_url=cluster.url))
-        try:
+        async with opened(cluster.url) as storage:
             assert await storage.rejections(5) == {}
             for node in cluster.nodes:
                 node.command("CLUSTER", "DELSLOTS", 0)
@@ -68,8 +58,6 @@ async def test_a_cluster_without_a_slot_rejects_writes_on_all_masters() -> None:
                 return await storage.rejections(5) == {node.address: "cluster" for node in cluster.nodes}
 
             await until(all_reject)
-        finally:
-            await storage.close()
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,6 @@ from redbroker.engine import Engine
 from redbroker.engine.cluster.durability import Durability
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import GroupKeys, MetaKeys, PartitionKeys
-from redbroker.engine.log.log import Append, Appended
 from redbroker.engine.redis.discovery import discover
 from redbroker.engine.redis.inspection import inspect
 from redbroker.engine.redis.replica_counts import ReplicaCounts
@@ -23,42 +22,13 @@ from redbroker.engine.slots import SLOTS, key_slot
 from redbroker.engine.storage import Address
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import TopicPartition
-from redbroker.wire.records import Record, build_batch
-from tests.support.clusters import Cluster, a_cluster, a_sentinel
-from tests.support.servers import Server, redis_binary, started, valkey_binary, wait_until
+from tests.engine.redis.replicated import BINARIES, NO_REDIS, TOO_FEW, accepted, put, rejected
+from tests.support.clusters import Cluster, a_cluster, a_master, a_sentinel
+from tests.support.servers import Server, redis_binary, valkey_binary, wait_until
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.anyio
 REPLICAS = "rb:{meta}:replicas"
-NO_REDIS = pytest.mark.skipif(not redis_binary(), reason="no Redis")
-TOO_FEW = (ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND)
-
-
-async def put(engine: Engine, partition: int = 0, timeout_ms: int = 5_000) -> Appended | KafkaError:
-    topic = await engine.topics.ensure("orders")
-    batch = build_batch([Record(0, 1000, b"k", b"v", [])])
-    append = Append.of(topic, partition, batch)
-    [answer] = await engine.log.append([append], acks=-1, timeout_ms=timeout_ms)
-    return answer
-
-
-async def rejected(engine: Engine, partition: int = 0) -> bool:
-    """Append a batch, and return whether too few copies confirmed it."""
-    async with asyncio.timeout(20):
-        while True:
-            answer = await put(engine, partition, timeout_ms=300)
-            if isinstance(answer, Appended):
-                return False
-            if answer.code in TOO_FEW:
-                return True
-            assert answer.code is ErrorCode.NOT_LEADER_OR_FOLLOWER, answer  # a failover is not over yet
-
-
-async def accepted(engine: Engine, partition: int = 0) -> None:
-    """Append batches until one is acknowledged."""
-    async with asyncio.timeout(20):
-        while await rejected(engine, partition):
-            pass
 
 
 def slot_of(partition: int) -> int:
@@ -70,26 +40,21 @@ def connected(master: Server) -> bool:
 
 
 async def test_a_worker_that_starts_while_the_replica_is_down_still_waits_for_it() -> None:
-    master = Server()
-    replica = Server("--replicaof", f"127.0.0.1 {master.port}")
-    with started([master, replica]):
-        wait_until(lambda: connected(master), what="replica connects")
+    with a_master() as (master, replica):
         settings = Settings(storage_url=master.url)
         async with Engine.open(settings) as engine:
             assert (engine.durability.copies_default, engine.durability.source) == (2, "seen")
-            assert isinstance(await put(engine), Appended)
+            assert await put(engine) is ErrorCode.NONE
         replica.kill()
         wait_until(lambda: not connected(master), what="replica is gone")
         async with Engine.open(settings) as engine:
             assert (engine.durability.copies_default, engine.durability.known_from) == (2, "1 replica seen so far")
             assert "0 of 1 replicas are connected" in {finding.sentence for finding in engine.risks}
-            rejected = await put(engine)
-            assert isinstance(rejected, KafkaError)
-            assert rejected.code is ErrorCode.NOT_ENOUGH_REPLICAS
+            assert await put(engine) is ErrorCode.NOT_ENOUGH_REPLICAS
             assert master.command("XLEN", "rb:{orders:0}:log") == 1
             replica.start()
             wait_until(lambda: connected(master), what="replica connects")
-            assert isinstance(await put(engine), Appended)
+            assert await put(engine) is ErrorCode.NONE
             assert replica.command("XLEN", "rb:{orders:0}:log") == 2
         replica.kill()
         wait_until(lambda: not connected(master), what="replica is gone")
@@ -99,15 +64,12 @@ async def test_a_worker_that_starts_while_the_replica_is_down_still_waits_for_it
         master.command("DEL", REPLICAS)
         async with Engine.open(settings) as engine:
             assert engine.durability.copies_default == 1
-            assert isinstance(await put(engine), Appended)
+            assert await put(engine) is ErrorCode.NONE
 
 
 async def test_a_running_worker_logs_once_that_a_replica_is_missing(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    master = Server()
-    replica = Server("--replicaof", f"127.0.0.1 {master.port}")
-    with started([master, replica]):
-        wait_until(lambda: connected(master), what="replica connects")
+    with a_master() as (master, replica):
         settings = Settings(storage_url=master.url, metadata_refresh_ms=100)
         async with Engine.open(settings):
             await asyncio.to_thread(replica.kill)
@@ -135,23 +97,17 @@ async def test_all_workers_wait_for_a_new_replica(caplog: pytest.LogCaptureFixtu
         settings = Settings(storage_url=master.url, metadata_refresh_ms=100)
         async with Engine.open(settings) as here, Engine.open(settings) as there:
             assert (here.durability.copies_default, there.durability.copies_default) == (1, 1)
-            assert isinstance(await put(here), Appended)
+            assert await put(here) is ErrorCode.NONE
             with caplog.at_level(logging.WARNING), Server("--replicaof", f"127.0.0.1 {master.port}") as replica:
-                await asyncio.to_thread(
-                    wait_until, lambda: here.durability.copies_default == there.durability.copies_default == 2
-                )
+                await until(lambda: here.durability.copies_default == there.durability.copies_default == 2)
                 assert "acks=all now waits for 2 copies" in caplog.text
-                assert isinstance(await put(there), Appended)
+                assert await put(there) is ErrorCode.NONE
                 assert replica.command("XLEN", "rb:{orders:0}:log") == 2
-            answer = await put(here)
-            assert isinstance(answer, KafkaError)
-            assert answer.code in (ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND)
+            assert await put(here) in TOO_FEW
 
 
 async def test_a_full_server_stores_the_count() -> None:
-    master = Server()
-    with started([master, Server("--replicaof", f"127.0.0.1 {master.port}")]):
-        wait_until(lambda: connected(master), what="replica connects")
+    with a_master() as (master, _):
         async with Engine.open(Settings(storage_url=master.url)) as engine:
             await engine.topics.ensure("orders")
         master.command("DEL", REPLICAS)
@@ -213,7 +169,7 @@ async def test_a_new_replica_counts_for_the_partitions_of_its_master_when_it_is_
             async with asyncio.timeout(20):
                 while durability.copies(topic, slot_of(here)) == 2:
                     copying += second.info("master_link_status") == "down"
-                    assert isinstance(await put(engine, here), Appended)
+                    assert await put(engine, here) is ErrorCode.NONE
             assert second.info("master_link_status") == "up"
             assert copying > 10
             assert (durability.copies(topic, slot_of(here)), durability.copies(topic, slot_of(there))) == (3, 2)
@@ -245,7 +201,7 @@ async def test_a_new_replica_counts_for_the_partitions_of_its_master_when_it_is_
             await accepted(engine, here)
 
 
-@pytest.mark.parametrize("binary", [valkey_binary(), pytest.param(redis_binary(), marks=NO_REDIS)])
+@pytest.mark.parametrize("binary", BINARIES)
 async def test_the_count_does_not_fall_when_servers_stop(binary: str) -> None:
     with a_cluster(3, 1, binary=binary) as cluster:
         master, witness = cluster.master_of(0), cluster.master_of(SLOTS - 1)
@@ -292,7 +248,7 @@ async def test_a_new_replica_counts_under_sentinel() -> None:
                 async with asyncio.timeout(20):
                     while engine.durability.copies_default == 2:
                         copying += second.info("master_link_status") == "down"
-                        assert isinstance(await put(engine), Appended)
+                        assert await put(engine) is ErrorCode.NONE
                 assert second.info("master_link_status") == "up"
                 assert copying > 10
                 await accepted(engine)

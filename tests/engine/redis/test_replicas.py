@@ -12,21 +12,18 @@ import pytest
 
 from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.log.log import Append, Appended, Read, ReadResult
+from redbroker.engine.log.log import Read, ReadResult
 from redbroker.engine.redis.inspection import inspect
 from redbroker.engine.redis.replicas import count_acked, names_of, non_replicas
 from redbroker.errors import ErrorCode
-from redbroker.wire.records import Record, build_batch
+from tests.engine.redis.replicated import BINARIES, TOO_FEW, accepted, put, rejected, stopped
 from tests.support.clusters import a_cluster, a_master, a_sentinel
 from tests.support.replication_client import replication_client
-from tests.support.servers import Server, free_port, redis_binary, valkey_binary, wait_until
+from tests.support.servers import Server, free_port, wait_until
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.anyio
-BINARIES = [
-    valkey_binary(),
-    pytest.param(redis_binary(), marks=pytest.mark.skipif(not redis_binary(), reason="no Redis")),
-]
+COUNTS_ALL = "acks=all counts every replication client as a replica"
 
 
 @contextlib.asynccontextmanager
@@ -36,19 +33,9 @@ async def an_engine(url: str) -> AsyncIterator[Engine]:
         yield engine
 
 
-async def put(engine: Engine, timeout_ms: int = 300) -> ErrorCode:
-    """Append with acks=all, and return the error; NONE if it is acknowledged."""
-    batch = build_batch([Record(0, 1000, b"k", b"v", [])])
-    append = Append.of(await engine.topics.ensure("orders"), 0, batch)
-    [answer] = await engine.log.append([append], acks=-1, timeout_ms=timeout_ms)
-    return ErrorCode.NONE if isinstance(answer, Appended) else answer.code
-
-
-async def acknowledged(engine: Engine) -> None:
-    """Append until it is acknowledged."""
-    async with asyncio.timeout(15):
-        while await put(engine):
-            pass
+async def findings(engine: Engine) -> dict[str, str]:
+    """What the checks find now, and the fix of each."""
+    return {each.sentence: each.fix for each in await inspect(engine.storage, engine.settings, engine.durability)}
 
 
 async def read_to(engine: Engine) -> int:
@@ -60,18 +47,15 @@ async def read_to(engine: Engine) -> int:
 
 async def check_rejected_while_hanging(engine: Engine, replica: Server) -> None:
     """Check that no append is acknowledged while a replica hangs. Later, none is written."""
-    await acknowledged(engine)
-    replica.stop()
-    try:
+    await accepted(engine)
+    with stopped(replica):
         end, codes = await read_to(engine), []
         async with asyncio.timeout(15):
             while ErrorCode.NOT_ENOUGH_REPLICAS not in codes:
-                codes.append(await put(engine))
-        assert set(codes) == {ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND}
+                codes.append(await put(engine, timeout_ms=300))
+        assert set(codes) == TOO_FEW
         assert await read_to(engine) == end
-    finally:
-        replica.cont()
-    await acknowledged(engine)
+    await accepted(engine)
 
 
 @pytest.mark.parametrize("ahead", [0, 10**9])
@@ -100,15 +84,15 @@ async def test_appends_succeed_after_a_migration_tool_has_disconnected() -> None
                 wait_until(lambda: "state=online" in master.info("slave1"), what="the client replicates")
                 await asyncio.sleep(0.5)  # the replicas are counted several times
                 assert engine.durability.copies_default == 2
-                assert await put(engine, 5_000) == ErrorCode.NONE
+                assert await put(engine) == ErrorCode.NONE
                 found = await inspect(engine.storage, engine.settings, engine.durability)
                 assert sum("is not one of its replicas" in each.sentence for each in found) == 1
                 assert not [each for each in found if "replicas are connected" in each.sentence]
                 async with an_engine(master.url) as late:
                     assert late.durability.copies_default == 2
-            assert await put(engine, 5_000) == ErrorCode.NONE
+            assert await put(engine) == ErrorCode.NONE
         async with an_engine(master.url) as engine:
-            assert await put(engine, 5_000) == ErrorCode.NONE
+            assert await put(engine) == ErrorCode.NONE
 
 
 async def test_a_replica_with_two_connections_counts_once() -> None:
@@ -118,21 +102,21 @@ async def test_a_replica_with_two_connections_counts_once() -> None:
             with replication_client(master, port=twice.port):
                 wait_until(lambda: "state=online" in master.info("slave2"), what="the second connection")
                 assert engine.durability.copies_default == 3
-                await acknowledged(engine)
+                await accepted(engine)
                 silent.stop()
                 end = await read_to(engine)
-                assert await put(engine) == ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
+                assert await put(engine, timeout_ms=300) == ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
                 assert await read_to(engine) == end
 
 
 async def test_a_replica_that_returns_with_another_address_is_recognized() -> None:
     with a_master() as (master, replica):
         async with Engine.open(Settings(storage_url=master.url, metadata_refresh_ms=60_000)) as engine:
-            await acknowledged(engine)
+            await accepted(engine)
             replica.kill()
             wait_until(lambda: master.info("connected_slaves") == "0", what="the replica is gone")
             with Server("--replicaof", f"127.0.0.1 {master.port}"):
-                await acknowledged(engine)  # sooner than metadata_refresh_ms
+                await accepted(engine)  # sooner than metadata_refresh_ms
 
 
 async def test_with_sentinel_only_replicas_count() -> None:
@@ -178,15 +162,12 @@ async def test_replicas_count_if_their_master_lists_another_address_than_the_clu
         master.command("CLIENT", "KILL", "TYPE", "replica")
         wait_until(lambda: "ip=192.0.2.1" in master.info("slave0") and "online" in master.info("slave0"))
         async with an_engine(cluster.url) as engine:
-            assert (
-                engine.storage.unnamed_reason
-                == f"the replica {replica.address} is connected to its master under another address"
-            )
-            await acknowledged(engine)
-            found = {each.sentence: each for each in await inspect(engine.storage, engine.settings, engine.durability)}
-            assert "replica-announce-ip" in found["acks=all counts every replication client as a replica"].fix
+            reason = f"the replica {replica.address} is connected to its master under another address"
+            assert engine.storage.unnamed_reason == reason
+            await accepted(engine)
+            assert "replica-announce-ip" in (await findings(engine))[COUNTS_ALL]
             replica.stop()
-            assert await put(engine)
+            assert await rejected(engine)
             replica.cont()
 
 
@@ -194,13 +175,13 @@ async def test_a_replica_that_changes_its_address_is_counted_again() -> None:
     with a_cluster(1, 1) as cluster:
         master = cluster.master_of(0)
         async with an_engine(cluster.url) as engine:
-            await acknowledged(engine)
+            await accepted(engine)
             cluster.replica_of(master).command("CONFIG", "SET", "replica-announce-ip", "192.0.2.1")
             master.command("CLIENT", "KILL", "TYPE", "replica")
             await until(lambda: "ip=192.0.2.1" in master.info("slave0") and "online" in master.info("slave0"))
-            await put(engine)
+            await put(engine, timeout_ms=300)
             await until(lambda: engine.storage.unnamed_reason)
-            await acknowledged(engine)
+            await accepted(engine)
             began_s = time.monotonic()
             for _ in range(5):
                 assert await put(engine) == ErrorCode.NONE
@@ -211,25 +192,23 @@ async def test_without_permission_for_role_all_connections_count() -> None:
     with a_master() as (master, replica):
         master.command("ACL", "SETUSER", "default", "-role")
         async with an_engine(master.url) as engine:
-            await acknowledged(engine)
+            await accepted(engine)
             assert "rejects ROLE" in engine.storage.unnamed_reason
             master.command("CONFIG", "RESETSTAT")
-            await acknowledged(engine)
+            await accepted(engine)
             assert master.info("cmdstat_role") == ""  # ROLE is not sent again
-            found = {each.sentence: each for each in await inspect(engine.storage, engine.settings, engine.durability)}
-            assert "+role" in found["acks=all counts every replication client as a replica"].fix
+            assert "+role" in (await findings(engine))[COUNTS_ALL]
             replica.stop()
-            assert await put(engine)
+            assert await rejected(engine)
             replica.cont()
-            await acknowledged(engine)
+            await accepted(engine)
 
 
 async def test_the_checks_report_that_role_is_forbidden() -> None:
     with a_master() as (master, _):
         master.command("ACL", "SETUSER", "default", "-role")
         async with Engine.open(Settings(storage_url=master.url)) as engine:
-            found = {each.sentence: each for each in await inspect(engine.storage, engine.settings, engine.durability)}
-            assert "+role" in found["acks=all counts every replication client as a replica"].fix
+            assert "+role" in (await findings(engine))[COUNTS_ALL]
 
 
 async def test_an_unreachable_replica_counts_while_it_is_connected_to_its_master() -> None:
@@ -238,32 +217,31 @@ async def test_an_unreachable_replica_counts_while_it_is_connected_to_its_master
         with a_master(1, *hidden) as (master, replica):
             async with an_engine(master.url) as engine:
                 assert engine.durability.copies_default == 2
-                await acknowledged(engine)
+                await accepted(engine)
                 replica.stop()
-                assert await put(engine)
-                found = await inspect(engine.storage, engine.settings, engine.durability)
-                assert "a replica is unreachable from here" in {each.sentence for each in found}
+                assert await rejected(engine)
+                assert "a replica is unreachable from here" in await findings(engine)
                 replica.kill()
                 await until(lambda: engine.durability.copies_default == 1)
-                await acknowledged(engine)
+                await accepted(engine)
 
 
 async def test_a_slow_replica_does_not_count_twice() -> None:
     with a_master() as (master, replica):
         async with an_engine(master.url) as engine:
-            await acknowledged(engine)
+            await accepted(engine)
             replica.stop()
             await until(lambda: any(each.unverified for each in engine.storage.replicas_of(master.address)))
             assert engine.durability.copies_default == 2
             replica.cont()
-            await acknowledged(engine)
+            await accepted(engine)
 
 
 async def test_a_temporary_replica_does_not_lower_the_high_watermark() -> None:
     """Without replicas, the log end offset was the high watermark."""
     with a_master(0) as (master,):
         async with an_engine(master.url) as engine:
-            await acknowledged(engine)
+            await accepted(engine)
             end = await read_to(engine)
             with Server("--replicaof", f"127.0.0.1 {master.port}"):
                 await until(lambda: engine.durability.copies_default == 2)
