@@ -8,7 +8,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test check bench faults containers clients format docs dashboards clean
+.PHONY: help demo test lowest check bench faults containers clients format docs dashboards clean
 
 help:            ## show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -19,6 +19,19 @@ demo: .venv/.demo   ## send real flights through real clients while a worker is 
 # Tests often wait, so that six processes use two cores. Each takes whole files, whose tests share servers.
 test: .venv/.test   ## run all tests; ARGS="-k fetch": run some
 	@$(PY) -m pytest -n 6 --dist loadfile $(ARGS)
+
+# Together, these tests use every dependency of users.
+LOWEST := $(addprefix tests/, \
+	test_cli.py test_logs.py test_metrics.py test_pem.py test_pytest_plugin.py security/test_principals.py \
+	wire/test_compression.py wire/test_records.py broker/http broker/logins/sasl broker/connections/test_tls.py \
+	cli/test_completion.py cli/test_habits.py cli/test_json_records.py cli/test_output.py cli/test_servers.py \
+	client/test_config.py client/test_serializers.py client/app/test_metrics.py client/app/test_testing.py \
+	client/app/queues/test_local_times.py console/test_app.py console/test_process.py console/test_proxy.py \
+	engine/redis/test_credentials.py engine/redis/test_embedded.py engine/redis/test_exposure.py \
+	engine/redis/test_storage.py engine/tier/test_bucket.py operations/mirror/test_mirror.py)
+
+lowest: .venv/.lowest ## run a part of the tests with the lowest version of each dependency; ARGS=tests: all of them
+	@.venv/lowest/bin/python -m pytest -n 4 --dist worksteal $(or $(ARGS),$(LOWEST))
 
 check: .venv/.check  ## check style, format, types and imports
 	@$(PY) -m ruff check .
@@ -54,6 +67,6 @@ clean:           ## remove the environment and all build results
 	rm -rf .venv build dist redbroker/wire/*.so .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 
 # One file per extra, so that `make demo` does not install mypy.
-.venv/.demo .venv/.test .venv/.check .venv/.bench: .venv/.%: pyproject.toml hatch_build.py $(wildcard redbroker/wire/*.[ch]) .ci/venv
+.venv/.demo .venv/.test .venv/.lowest .venv/.check .venv/.bench: .venv/.%: pyproject.toml hatch_build.py $(wildcard redbroker/wire/*.[ch]) .ci/venv
 	@sh .ci/venv $*
 	@touch $@

@@ -46,7 +46,7 @@ INSTEAD = {
 
 def advice(failure: BaseException | None) -> str | None:
     """What to type instead of the unknown flag or command in this error of typer."""
-    unknown = re.match(r"No such (?:option: |command ')([\w-]+)", str(failure))
+    unknown = re.match(r"No such (?:option|command):? '?([\w-]+)", str(failure))
     instead = INSTEAD.get(unknown[1]) if unknown else None
     return f"instead of {unknown[1]}, use {instead}" if unknown and instead else None
 

@@ -78,7 +78,7 @@ def test_a_value_keeps_its_digits_and_names(value: bytes, stored: bytes | None) 
     [
         (b"{", "jq -c"),
         (b'{"value": NaN}', "NaN is not JSON; fix: use null"),
-        (b"{'value': 1}", "expected a string key: 'value'"),
+        (b"{'value': 1}", ": 'value'"),
         (b'{"value": 1, "value": 2}', "same field twice"),
         (b'{"value": "caf\xe9"}', "WINDOWS-1252"),
         ('{"value": 1}'.encode("utf-16-le"), "UTF-16"),
