@@ -107,7 +107,7 @@ class HttpConnection(H11Protocol):
             oldest = max(connections, key=lambda each: (of_machine[each.machine], -each._end.when()))
             oldest.transport.abort()
         tls = transport.get_extra_info("ssl_object")
-        self._login = anyio.CancelScope()
+        self._login = self.app_state["scope_class"]()
         self.app_state = {"certificate": tls and tls.getpeercert(True), "login": self._login}
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -182,7 +182,9 @@ class HttpServer(uvicorn.Server):
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Start listening, and set `listening`."""
-        connection = functools.partial(HttpConnection, self.config, self.server_state, {})
+        # If sniffio is installed, `anyio.CancelScope()` fails outside a task, where connections begin.
+        state = {"scope_class": type(anyio.CancelScope())}
+        connection = functools.partial(HttpConnection, self.config, self.server_state, state)
         encrypted = memoryview(bytearray(CHUNK_BYTES))
 
         def tls_transport() -> TlsTransport:
