@@ -14,6 +14,4 @@ def test_two_clusters_on_one_machine_have_different_ports(tmp_path: Path) -> Non
         for number in range(3):
             cluster = LocalCluster(tmp_path / str(number), 3)
             for process in (*cluster.copies, *cluster.voters):
-                taken = stack.enter_context(socket.socket())
-                taken.bind((HOST, process.port))
-                taken.listen()
+                stack.enter_context(socket.create_server((HOST, process.port)))
