@@ -16,6 +16,7 @@ like this:
     @API.on_error
     def error_response(request: Any, error: KafkaError, version: int) -> Any: ...
 
+If the response to a failed request is only an error code and a message, a module needs no `error_response`.
 `redbroker.wire.schema` describes the field tables. Field names are Kafka's, in snake_case.
 """
 
@@ -29,18 +30,20 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from redbroker.broker.api_index import INDEX
 from redbroker.broker.authorizer import Right
+from redbroker.broker.requests.admin import short_message
+from redbroker.engine.groups.errors import coordinator_error
+from redbroker.errors import KafkaError
 from redbroker.wire import schema
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
-    from redbroker.errors import KafkaError
 
 __all__ = ["APIS", "Api", "Codec", "ErrorFields", "api", "find", "load"]
 
 H = TypeVar("H", bound="Handler")
 E = TypeVar("E", bound="ErrorResponse")
 Handler = Callable[[Any, "RequestContext"], Awaitable[Any]]
-ErrorResponse = Callable[[Any, "KafkaError", int], Any]
+ErrorResponse = Callable[[Any, KafkaError, int], Any]
 
 ErrorFields = tuple[tuple[str, Any], ...]
 """The fields of a struct that contain error codes: (name, ()), or (name of a list, the fields of its structs)."""
@@ -70,22 +73,23 @@ class Api:
     * `delayable`: a request may wait for an event (Fetch, JoinGroup, SyncGroup). It is cancelled if its client
       disconnects. Requests of other APIs always run to their end.
     * `pipelined`: a request begins before the responses to earlier requests of this API are sent (Produce).
+    * `coordinator`: `plain_error` returns the codes that clients of a coordinator understand.
     * `bulk`: requests contain records, which are not decoded.
     * `fallback`: the version of the response if the request's version is not implemented. Without it, the
       connection is closed. `plain_header`: flexible versions have the response header v0. Both: only ApiVersions.
     """
 
     __slots__ = (
-        "_codecs", "advertised", "bulk", "delayable", "doc", "error_fields", "error_response", "fallback", "flexible",
-        "handler", "high", "key", "low", "name", "pipelined", "plain_header", "request", "request_right",
-        "resource_field", "resource_rights", "response",
+        "_codecs", "advertised", "bulk", "coordinator", "delayable", "doc", "error_fields", "error_response",
+        "fallback", "flexible", "handler", "high", "key", "low", "name", "pipelined", "plain_header", "request",
+        "request_right", "resource_field", "resource_rights", "response",
     )  # fmt: skip
 
     def __init__(
         self, key: int, name: str, versions: str, flexible: str | None, request: str, response: str,
         *, request_right: Right | None = None, resource_field: str | None = None, resource_rights: Sequence[Right] = (),
         advertised: str | None = None, delayable: bool = False, pipelined: bool = False, fallback: int | None = None,
-        plain_header: bool = False,
+        plain_header: bool = False, coordinator: bool = False,
     ) -> None:  # fmt: skip
         self.key = key
         self.name = name
@@ -103,8 +107,9 @@ class Api:
         self.error_fields = error_fields(self.response)
         self.fallback = fallback
         self.plain_header = plain_header
+        self.coordinator = coordinator
         self.handler: Handler | None = None
-        self.error_response: ErrorResponse | None = None
+        self.error_response: ErrorResponse | None = self.plain_error if hasattr(self.Response, "error_code") else None
         self.doc = ""
         self._codecs: dict[int, Codec] = {}
 
@@ -131,10 +136,17 @@ class Api:
     def on_error(self, function: E) -> E:
         """Register `error_response(request, error, version)`, which returns the response if a request fails.
 
-        It may return None if the client expects no response (acks=0).
+        It replaces `plain_error`. It may return None if the client expects no response (acks=0).
         """
         self.error_response = function
         return function
+
+    def plain_error(self, request: Any, error: KafkaError, version: int) -> Any:
+        """Return a response that has only the `error_code`, and the `error_message` if it has this field."""
+        response = self.Response(error_code=coordinator_error(error) if self.coordinator else error.code)
+        if hasattr(response, "error_message"):
+            response.error_message = short_message(error)
+        return response
 
     def codec(self, version: int) -> Codec:
         """Return the request decoder and the response encoder of one implemented version."""

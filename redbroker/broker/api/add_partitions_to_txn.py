@@ -15,7 +15,7 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.topic_lookup import find_topics
+from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.engine.cluster.topic import Topic
 from redbroker.errors import ErrorCode, KafkaError
@@ -106,12 +106,10 @@ async def add(
     right = None if ctx.version >= BATCHED_SINCE else Right.WRITE_TOPIC
     topics = await find_topics(ctx, right, [each.name for each in wanted])
     partitions = []
-    for topic, topic_result in zip(topics, results, strict=True):
+    for found, topic_result in zip(topics, results, strict=True):
         for result in topic_result.results_by_partition:
-            if isinstance(topic, ErrorCode):
+            if isinstance(topic := with_partition(found, result.partition_index), ErrorCode):
                 result.partition_error_code = topic
-            elif not 0 <= result.partition_index < topic.partitions:
-                result.partition_error_code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
             else:
                 partitions.append((topic, result.partition_index))
     everything = [result for each in results for result in each.results_by_partition]

@@ -17,9 +17,8 @@ from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import short_message
-from redbroker.broker.requests.config_resources import ALTER_RIGHTS, Changes, Current, alter, required_value
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.broker.requests.config_resources import ALTER_RIGHTS, Changes, Current, alter, altered, required_value
+from redbroker.errors import KafkaError
 from redbroker.kafka_configs.tables import OWN_DYNAMIC
 
 API = api(
@@ -46,19 +45,16 @@ API = api(
             resource_name str
     """,
 )
-Response, Result = API.Response, API.response.struct("responses")
 
 
 @API
 async def alter_configs(request: Any, ctx: RequestContext) -> Any:
-    errors = await alter(request.resources, replace_all, request.validate_only, ctx)
-    results = [result(each, error) for each, error in zip(request.resources, errors, strict=True)]
-    return Response(responses=results)
+    return await alter(request, API.response, replace_all, ctx)
 
 
 @API.on_error
 def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(responses=[result(each, error) for each in request.resources])
+    return altered(request, API.response, [error] * len(request.resources))
 
 
 def replace_all(resource: Any, current: Current) -> Changes:
@@ -74,12 +70,3 @@ def replace_all(resource: Any, current: Current) -> Changes:
 def is_unchanged_constant(name: str, value: str, current: Current) -> bool:
     config = current.table.get(name)
     return config is not None and (not config.dynamic or name in OWN_DYNAMIC) and value == current.value(name)
-
-
-def result(resource: Any, error: KafkaError | None) -> Any:
-    return Result(
-        error_code=error.code if error else ErrorCode.NONE,
-        error_message=short_message(error) if error else None,
-        resource_type=resource.resource_type,
-        resource_name=resource.resource_name,
-    )

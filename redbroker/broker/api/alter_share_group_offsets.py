@@ -17,7 +17,7 @@ from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.groups import require_share_groups
-from redbroker.broker.requests.topic_lookup import find_topics
+from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.engine.cluster.changes import places
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
@@ -32,6 +32,7 @@ API = api(
     request_right=Right.READ_GROUP,
     resource_field="group_id",
     resource_rights=(Right.READ_TOPIC,),
+    coordinator=True,
     request="""
         group_id                 str   0+
         topics                   []    0+
@@ -74,13 +75,11 @@ async def alter_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
         for each in wanted.partitions:
             result = PartitionResult(each.partition_index)
             found.partitions.append(result)
-            if isinstance(topic, ErrorCode):
-                fail(result, KafkaError(topic))
-            elif not 0 <= each.partition_index < topic.partitions:
-                fail(result, KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION))
+            if isinstance(known := with_partition(topic, each.partition_index), ErrorCode):
+                fail(result, KafkaError(known))
             else:
-                offsets[topic, each.partition_index] = each.start_offset
-                results.setdefault((topic, each.partition_index), []).append(result)
+                offsets[known, each.partition_index] = each.start_offset
+                results.setdefault((known, each.partition_index), []).append(result)
     errors: Sequence[KafkaError | None] = ()
     if offsets:
         with ctx.trying("move offsets", group=request.group_id):
@@ -97,11 +96,6 @@ async def alter_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
     if moved:
         ctx.changed("move offsets", group=request.group_id, offsets=places(moved))
     return response
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=coordinator_error(error), error_message=short_message(error))
 
 
 def fail(result: Any, error: KafkaError) -> None:

@@ -75,12 +75,7 @@ CLASSIC_MEMBER, CONSUMER_MEMBER = 0, 1
 @API
 async def consumer_group_describe(request: Any, ctx: RequestContext) -> Any:
     groups = await described_groups(
-        request.group_ids,
-        ctx,
-        lambda name, group: described_group(name, group, ctx),
-        rejected,
-        nbytes,
-        operations=request.include_authorized_operations,
+        request.group_ids, ctx, described_group, rejected, nbytes, operations=request.include_authorized_operations
     )
     return Response(groups=groups)
 

@@ -23,10 +23,9 @@ from uuid import uuid4
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.group_descriptions import assignment_of
 from redbroker.config import Settings
-from redbroker.engine.groups.errors import check_group_id, coordinator_error
+from redbroker.engine.groups.errors import check_group_id
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.assignors import Partitions
 from redbroker.machines.consumer_group import ConsumerHeartbeat
@@ -40,6 +39,7 @@ API = api(
     request_right=Right.READ_GROUP,
     resource_field="group_id",
     resource_rights=(Right.DESCRIBE_TOPIC,),
+    coordinator=True,
     request="""
         group_id                 str    0+
         member_id                str    0+
@@ -87,11 +87,6 @@ async def consumer_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
         heartbeat_interval_ms=interval_ms(ctx.engine.groups.settings_of(request.group_id), result.reconciled),
         assignment=None if result.assigned is None else assignment_of(API.response, "assignment", result.assigned),
     )
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=coordinator_error(error), error_message=short_message(error))
 
 
 def invalid_field(request: Any, version: int, settings: Settings) -> str | None:

@@ -59,16 +59,13 @@ async def create_partitions(request: Any, ctx: RequestContext) -> Any:
     duplicates = repeated(topic.name for topic in request.topics)
 
     async def create(wanted: Any) -> Any:
-        try:
-            if wanted.name in duplicates:
-                raise KafkaError(ErrorCode.INVALID_REQUEST, "Duplicate topic name.")
-            await add_partitions(wanted, request.validate_only, ctx)
-            return Result(name=wanted.name)
-        except KafkaError as error:
-            return rejected(wanted, error)
+        if wanted.name in duplicates:
+            raise KafkaError(ErrorCode.INVALID_REQUEST, "Duplicate topic name.")
+        await add_partitions(wanted, request.validate_only, ctx)
+        return Result(name=wanted.name)
 
     distinct = list({topic.name: topic for topic in request.topics}.values())
-    return Response(results=await for_each(distinct, create))
+    return Response(results=await for_each(distinct, create, rejected))
 
 
 @API.on_error

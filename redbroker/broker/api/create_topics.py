@@ -84,15 +84,12 @@ async def create_topics(request: Any, ctx: RequestContext) -> Any:
     duplicates = repeated(topic.name for topic in request.topics)
 
     async def create(wanted: Any) -> Any:
-        try:
-            if wanted.name in duplicates:
-                raise KafkaError(ErrorCode.INVALID_REQUEST, "Duplicate topic name.")
-            return created(await create_topic(wanted, request.validate_only, ctx), ctx)
-        except KafkaError as error:
-            return rejected(wanted, error)
+        if wanted.name in duplicates:
+            raise KafkaError(ErrorCode.INVALID_REQUEST, "Duplicate topic name.")
+        return created(await create_topic(wanted, request.validate_only, ctx), ctx)
 
     distinct = list({topic.name: topic for topic in request.topics}.values())
-    return Response(topics=await for_each(distinct, create))
+    return Response(topics=await for_each(distinct, create, rejected))
 
 
 @API.on_error

@@ -15,7 +15,7 @@ from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import CHUNK, refresh_topics, repeated
-from redbroker.broker.requests.topic_lookup import known_topic
+from redbroker.broker.requests.topic_lookup import known_topic, with_partition
 from redbroker.engine.cluster.changes import places
 from redbroker.engine.cluster.topic import Topic
 from redbroker.errors import ErrorCode, KafkaError
@@ -57,19 +57,18 @@ async def delete_records(request: Any, ctx: RequestContext) -> Any:
     deletions: list[tuple[Topic, int, int]] = []
     results: list[Any] = []  # in the order of `deletions`
     for wanted in request.topics:
-        topic = known_topic(ctx, Right.DELETE_TOPIC, wanted.name)
+        found = known_topic(ctx, Right.DELETE_TOPIC, wanted.name)
         topic_result = TopicResult(name=wanted.name)
         response.topics.append(topic_result)
         for each in wanted.partitions:
             result = PartitionResult(partition_index=each.partition_index)
             topic_result.partitions.append(result)
+            topic = with_partition(found, each.partition_index)
             duplicate = (wanted.name, each.partition_index) in duplicates
             if duplicate and topic is not ErrorCode.TOPIC_AUTHORIZATION_FAILED:
                 fail(result, ErrorCode.INVALID_REQUEST)
             elif isinstance(topic, ErrorCode):
                 fail(result, topic)
-            elif not 0 <= each.partition_index < topic.partitions:
-                fail(result, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
             elif topic.compacted and not topic.deleting:
                 fail(result, ErrorCode.POLICY_VIOLATION)
             elif each.offset < -1:
@@ -102,18 +101,11 @@ async def delete_records(request: Any, ctx: RequestContext) -> Any:
 
 @API.on_error
 def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(
-        topics=[
-            TopicResult(
-                name=topic.name,
-                partitions=[
-                    PartitionResult(partition_index=each.partition_index, low_watermark=-1, error_code=error.code)
-                    for each in topic.partitions
-                ],
-            )
-            for topic in request.topics
-        ]
-    )
+    topics = [
+        TopicResult(topic.name, [PartitionResult(each.partition_index, -1, error.code) for each in topic.partitions])
+        for topic in request.topics
+    ]
+    return Response(topics=topics)
 
 
 def fail(result: Any, error_code: ErrorCode) -> None:

@@ -27,6 +27,7 @@ API = api(
     request_right=Right.DELETE_GROUP,
     resource_field="group_id",
     resource_rights=(Right.READ_TOPIC,),
+    coordinator=True,
     request="""
         group_id           str   0+
         topics             []    0+
@@ -60,11 +61,6 @@ async def delete_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
     if read:
         ctx.changed("delete offsets", group=request.group_id, topics=" ".join(topic.name for topic in read))
     return Response(responses=[result(name, topic, read) for name, topic in zip(names, topics, strict=True)])
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=coordinator_error(error), error_message=short_message(error))
 
 
 def result(name: str, topic: Topic | ErrorCode, read: Collection[Topic]) -> Any:

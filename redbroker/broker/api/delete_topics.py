@@ -9,18 +9,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import (
-    existing_topic,
-    for_each,
-    refresh_topics,
-    repeated,
-    short_message,
-)
+from redbroker.broker.requests.admin import existing_topic, for_each, refresh_topics, repeated, short_message
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.schema import NULL_UUID
 
@@ -55,14 +50,8 @@ async def delete_topics(request: Any, ctx: RequestContext) -> Any:
     await refresh_topics(ctx)
     wanted = wanted_topics(request, ctx.version)
     duplicates = repeated(identity(topic, ctx) for topic in wanted)
-
-    async def delete(topic: Any) -> Any:
-        try:
-            return await delete_topic(topic, identity(topic, ctx) in duplicates, ctx)
-        except KafkaError as error:
-            return rejected(topic, error)
-
-    return Response(responses=await for_each(wanted, delete))
+    results = await for_each(wanted, lambda topic: delete_topic(topic, duplicates, ctx), rejected)
+    return Response(responses=results)
 
 
 @API.on_error
@@ -81,8 +70,8 @@ def identity(wanted: Any, ctx: RequestContext) -> object:
     return topic.id if topic else (wanted.name, wanted.topic_id)
 
 
-async def delete_topic(wanted: Any, duplicate: bool, ctx: RequestContext) -> Any:
-    """Delete a topic, or raise KafkaError."""
+async def delete_topic(wanted: Any, duplicates: set[Hashable], ctx: RequestContext) -> Any:
+    """Delete a topic, or raise KafkaError. `duplicates`: each `identity` that the request has more than once."""
     if wanted.name is None and wanted.topic_id == NULL_UUID:
         raise KafkaError(ErrorCode.INVALID_REQUEST, "Neither topic name nor id were specified.")
     if wanted.name is not None and wanted.topic_id != NULL_UUID:
@@ -96,7 +85,7 @@ async def delete_topic(wanted: Any, duplicate: bool, ctx: RequestContext) -> Any
             ctx.require(Right.DELETE_TOPIC, name)
         elif not ctx.allows(Right.DELETE_TOPIC, name):
             raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED)  # the client may not know the name
-    if duplicate:
+    if identity(wanted, ctx) in duplicates:
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The request contains this topic more than once.")
     if name is None:
         raise KafkaError(ErrorCode.UNKNOWN_TOPIC_ID)

@@ -63,11 +63,6 @@ async def describe_acls(request: Any, ctx: RequestContext) -> Any:
     return Response(resources=[ResourceResult(*resource, acls=entries) for resource, entries in resources.items()])
 
 
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=error.code, error_message=error.message)
-
-
 async def current_acls(ctx: RequestContext) -> frozenset[AclBinding]:
     """Return all ACLs, with the changes of other workers. Raise SECURITY_DISABLED if there is no authorizer."""
     rules = ctx.broker.authorizer.rules

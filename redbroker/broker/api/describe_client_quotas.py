@@ -14,6 +14,7 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.config_resources import invalid
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.security.quotas import KINDS, names_of, unpack_quotas
 
@@ -98,7 +99,3 @@ def matches(names: dict[str, str | None], wanted: Filter, strict: bool) -> bool:
     return all(
         kind in names and (match_type == ANY or names[kind] == name) for kind, (match_type, name) in wanted.items()
     )
-
-
-def invalid(message: str) -> KafkaError:
-    return KafkaError(ErrorCode.INVALID_REQUEST, message)

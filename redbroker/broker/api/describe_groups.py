@@ -61,12 +61,7 @@ STABLE, DEAD = "Stable", "Dead"
 @API
 async def describe_groups(request: Any, ctx: RequestContext) -> Any:
     groups = await described_groups(
-        request.groups,
-        ctx,
-        lambda name, group: described_group(name, group, ctx),
-        rejected,
-        nbytes,
-        operations=request.include_authorized_operations,
+        request.groups, ctx, described_group, rejected, nbytes, operations=request.include_authorized_operations
     )
     return Response(groups=groups)
 

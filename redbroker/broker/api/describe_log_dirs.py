@@ -76,11 +76,6 @@ async def describe_log_dirs(request: Any, ctx: RequestContext) -> Any:
     return Response(results=[result])
 
 
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=error.code)
-
-
 def led_partitions(request: Any, ctx: RequestContext) -> list[tuple[Topic, int]]:
     """Return the wanted partitions that exist and that this worker leads, each once."""
     topics = ctx.engine.topics

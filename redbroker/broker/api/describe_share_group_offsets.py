@@ -9,7 +9,6 @@
 from __future__ import annotations
 
 from typing import Any
-from uuid import UUID
 
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
@@ -22,6 +21,7 @@ from redbroker.engine.groups.lag import Lag
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.share_group import ShareGroup
 from redbroker.types import TopicPartition
+from redbroker.wire.primitives import NULL_UUID
 
 API = api(
     key=90,
@@ -56,20 +56,13 @@ API = api(
 )
 
 Response = API.Response
-NO_ID = UUID(int=0)
 GroupResult = API.response.struct("groups")
 TopicResult, PartitionResult = API.response.struct("groups.topics"), API.response.struct("groups.topics.partitions")
 
 
 @API
 async def describe_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
-    async def describe(group: Any) -> Any:
-        try:
-            return GroupResult(group.group_id, await offsets_of(group, ctx))
-        except KafkaError as error:
-            return rejected(group, error)
-
-    return Response(groups=await for_each(request.groups, describe))
+    return Response(groups=await for_each(request.groups, lambda group: described(group, ctx), rejected))
 
 
 @API.on_error
@@ -81,7 +74,7 @@ def rejected(group: Any, error: KafkaError) -> Any:
     return GroupResult(group.group_id, error_code=coordinator_error(error), error_message=short_message(error))
 
 
-async def offsets_of(group: Any, ctx: RequestContext) -> list[Any]:
+async def described(group: Any, ctx: RequestContext) -> Any:
     """Return how far a group has read the wanted topics, or raise the error of the group."""
     ctx.require(Right.DESCRIBE_GROUP, group.group_id)
     [found] = await ctx.engine.lags.read([group.group_id])
@@ -96,13 +89,14 @@ async def offsets_of(group: Any, ctx: RequestContext) -> list[Any]:
     else:
         wanted = {each.topic_name: list(dict.fromkeys(each.partitions)) for each in group.topics}
     topics = await find_topics(ctx, Right.DESCRIBE_TOPIC, list(wanted))
-    return [
+    results = [
         TopicResult(
-            name, NO_ID if isinstance(topic, ErrorCode) else topic.id,
+            name, NULL_UUID if isinstance(topic, ErrorCode) else topic.id,
             [partition_result(number, topic, lags.get(TopicPartition(name, number))) for number in numbers],
         )
         for topic, (name, numbers) in zip(topics, wanted.items(), strict=True)
     ]  # fmt: skip
+    return GroupResult(group.group_id, results)
 
 
 def partition_result(number: int, topic: Topic | ErrorCode, lag: Lag | KafkaError | None) -> Any:

@@ -11,7 +11,7 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode
 from redbroker.security.scram import Mechanism, ScramCredential
 from redbroker.security.users import users_of
 
@@ -59,8 +59,3 @@ def result_of(name: str, count: int, credentials: dict[Mechanism, ScramCredentia
         infos = [Info(mechanism, credential.iterations) for mechanism, credential in credentials.items()]
         return Result(user=name, credential_infos=infos)
     return Result(user=name, error_code=error[0], error_message=error[1])
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=error.code, error_message=error.message)

@@ -14,8 +14,6 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.engine.groups.errors import coordinator_error
-from redbroker.errors import KafkaError
 from redbroker.machines.classic_group import Heartbeat as HeartbeatEvent
 
 API = api(
@@ -25,6 +23,7 @@ API = api(
     flexible="4+",
     request_right=Right.READ_GROUP,
     resource_field="group_id",
+    coordinator=True,
     request="""
         group_id           str
         generation_id      i32
@@ -45,8 +44,3 @@ async def heartbeat(request: Any, ctx: RequestContext) -> Any:
     if not await ctx.engine.groups.heartbeat(group, *member):  # a consumer group has changed: ask its state machine
         await ctx.engine.groups.handle(group, HeartbeatEvent(*member))
     return Response()
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=coordinator_error(error))

@@ -17,8 +17,15 @@ from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import short_message
-from redbroker.broker.requests.config_resources import ALTER_RIGHTS, Changes, Current, alter, invalid, required_value
+from redbroker.broker.requests.config_resources import (
+    ALTER_RIGHTS,
+    Changes,
+    Current,
+    alter,
+    altered,
+    invalid,
+    required_value,
+)
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.kafka_configs.types import ConfigType
 
@@ -47,7 +54,6 @@ API = api(
             resource_name str
     """,
 )
-Response, Result = API.Response, API.response.struct("responses")
 
 
 class ConfigOperation(enum.IntEnum):
@@ -61,14 +67,12 @@ class ConfigOperation(enum.IntEnum):
 
 @API
 async def incremental_alter_configs(request: Any, ctx: RequestContext) -> Any:
-    errors = await alter(request.resources, changes_of, request.validate_only, ctx)
-    results = [result(each, error) for each, error in zip(request.resources, errors, strict=True)]
-    return Response(responses=results)
+    return await alter(request, API.response, changes_of, ctx)
 
 
 @API.on_error
 def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(responses=[result(each, error) for each in request.resources])
+    return altered(request, API.response, [error] * len(request.resources))
 
 
 def changes_of(resource: Any, current: Current) -> Changes:
@@ -101,12 +105,3 @@ def changed_list(name: str, operation: ConfigOperation, value: str, current: Cur
     if operation is ConfigOperation.APPEND:
         return ",".join(dict.fromkeys([*items, *changed]))
     return ",".join(item for item in items if item not in set(changed))
-
-
-def result(resource: Any, error: KafkaError | None) -> Any:
-    return Result(
-        error_code=error.code if error else ErrorCode.NONE,
-        error_message=short_message(error) if error else None,
-        resource_type=resource.resource_type,
-        resource_name=resource.resource_name,
-    )

@@ -15,8 +15,6 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.engine.groups.errors import coordinator_error
-from redbroker.errors import KafkaError
 from redbroker.machines.classic_group import Leave, LeaveGroup, LeaveGroupResponse
 
 API = api(
@@ -26,6 +24,7 @@ API = api(
     flexible="4+",
     request_right=Right.READ_GROUP,
     resource_field="group_id",
+    coordinator=True,
     request="""
         group_id               str
         member_id              str  0-2
@@ -74,8 +73,3 @@ async def leave_group(request: Any, ctx: RequestContext) -> Any:
         Member(member.member_id, member.instance_id, error) for member, error in zip(leaving, left.errors, strict=True)
     ]
     return Response(members=members)
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=coordinator_error(error))

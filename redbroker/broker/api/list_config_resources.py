@@ -54,8 +54,3 @@ async def list_config_resources(request: Any, ctx: RequestContext) -> Any:
             for name in names[resource_type]
         ]
     )
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=error.code)

@@ -14,9 +14,7 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.engine.groups.errors import coordinator_error
 from redbroker.engine.groups.group_types import GROUP_TYPES
-from redbroker.errors import KafkaError
 
 API = api(
     key=16,
@@ -24,6 +22,7 @@ API = api(
     versions="0-5",
     flexible="3+",
     resource_rights=(Right.DESCRIBE_GROUP,),
+    coordinator=True,
     request="""
         states_filter     []str  4+
         types_filter      []str  5+
@@ -58,11 +57,6 @@ async def list_groups(request: Any, ctx: RequestContext) -> Any:
             if all_allowed or ctx.allows(Right.DESCRIBE_GROUP, group.name, quiet=True)
         ]
     )
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=coordinator_error(error))
 
 
 def matching(names: Iterable[str], wanted: Iterable[str]) -> list[str]:

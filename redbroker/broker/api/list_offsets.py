@@ -30,7 +30,7 @@ from typing import Any, NamedTuple
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.topic_lookup import find_topics, outdated
+from redbroker.broker.requests.topic_lookup import find_topics, outdated, with_partition
 from redbroker.broker.state.leader_epochs import check_leader_epoch
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Bounds
@@ -97,22 +97,17 @@ class Lookup(NamedTuple):
 @API
 async def list_offsets(request: Any, ctx: RequestContext) -> Any:
     occurrences = Counter((topic.name, each.partition_index) for topic in request.topics for each in topic.partitions)
-    response = Response()
+    response = error_response(request, KafkaError(ErrorCode.NONE), ctx.version)
     lookups = []
     topics = await find_topics(ctx, Right.DESCRIBE_TOPIC, [each.name for each in request.topics])
-    for wanted_topic, topic in zip(request.topics, topics, strict=True):
-        topic_result = TopicResult(name=wanted_topic.name)
-        response.topics.append(topic_result)
-        for wanted in wanted_topic.partitions:
-            result = PartitionResult(partition_index=wanted.partition_index)
-            topic_result.partitions.append(result)
+    for wanted_topic, found, topic_result in zip(request.topics, topics, response.topics, strict=True):
+        for wanted, result in zip(wanted_topic.partitions, topic_result.partitions, strict=True):
+            topic = with_partition(found, wanted.partition_index)
             duplicate = occurrences[wanted_topic.name, wanted.partition_index] > 1
             if duplicate and topic is not ErrorCode.TOPIC_AUTHORIZATION_FAILED:
                 result.error_code = ErrorCode.INVALID_REQUEST
             elif isinstance(topic, ErrorCode):
                 result.error_code = topic
-            elif not 0 <= wanted.partition_index < topic.partitions:
-                result.error_code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
             elif wanted.timestamp < 0 and ctx.version < SINCE.get(wanted.timestamp, ctx.version + 1):
                 result.error_code = ErrorCode.UNSUPPORTED_VERSION
             else:
@@ -124,18 +119,11 @@ async def list_offsets(request: Any, ctx: RequestContext) -> Any:
 
 @API.on_error
 def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(
-        topics=[
-            TopicResult(
-                name=topic.name,
-                partitions=[
-                    PartitionResult(partition_index=each.partition_index, error_code=error.code)
-                    for each in topic.partitions
-                ],
-            )
-            for topic in request.topics
-        ]
-    )
+    topics = [
+        TopicResult(topic.name, [PartitionResult(each.partition_index, error.code) for each in topic.partitions])
+        for topic in request.topics
+    ]
+    return Response(topics=topics)
 
 
 async def look_up(lookups: Sequence[Lookup], ctx: RequestContext, *, committed: bool) -> None:

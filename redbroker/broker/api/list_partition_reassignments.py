@@ -10,7 +10,6 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.errors import KafkaError
 
 API = api(
     key=46,
@@ -42,8 +41,3 @@ API = api(
 @API
 async def list_partition_reassignments(request: Any, ctx: RequestContext) -> Any:
     return API.Response()
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return API.Response(error_code=error.code, error_message=error.message)

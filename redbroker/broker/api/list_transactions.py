@@ -14,8 +14,6 @@ from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import in_turns
-from redbroker.engine.groups.errors import coordinator_error
-from redbroker.errors import KafkaError
 from redbroker.machines.subscriptions import matcher
 from redbroker.machines.transaction import Transaction
 
@@ -25,6 +23,7 @@ API = api(
     versions="0-2",
     flexible="0+",
     resource_rights=(Right.DESCRIBE_TRANSACTIONAL_ID,),
+    coordinator=True,
     request="""
         state_filters    []str
         producer_id_filters []i64
@@ -75,8 +74,3 @@ async def list_transactions(request: Any, ctx: RequestContext) -> Any:
     ]
     unknown = [name for name in request.state_filters if name not in STATES]
     return API.Response(unknown_state_filters=unknown, transaction_states=listed)
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return API.Response(error_code=coordinator_error(error))

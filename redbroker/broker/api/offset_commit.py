@@ -20,11 +20,11 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.commits import store_offsets
+from redbroker.broker.requests.commits import response_with, store_offsets
 from redbroker.engine.cluster.changes import places
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.groups.offsets import Commit
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import KafkaError
 from redbroker.types import TopicPartition
 
 API = api(
@@ -60,8 +60,6 @@ API = api(
                 error_code             i16
     """,
 )
-TopicResult = API.response.struct("topics")
-PartitionResult = API.response.struct("topics.partitions")
 
 IDS_SINCE = 10
 
@@ -69,7 +67,6 @@ IDS_SINCE = 10
 @API
 async def offset_commit(request: Any, ctx: RequestContext) -> Any:
     check_group_id(request.group_id)
-    response = error_response(request, KafkaError(ErrorCode.NONE), ctx.version)
     commit = partial(
         ctx.engine.offsets.commit, request.group_id, member_id=request.member_id,
         epoch=request.generation_id_or_member_epoch, instance_id=request.group_instance_id, version=ctx.version,
@@ -82,8 +79,7 @@ async def offset_commit(request: Any, ctx: RequestContext) -> Any:
         with ctx.changing("move offsets", group=request.group_id, offsets=places(offsets)):
             return await commit(commits)
 
-    await store_offsets(request, response, ctx, store, coordinator_error, by_id=ctx.version >= IDS_SINCE)
-    return response
+    return await store_offsets(request, API.response, ctx, store, coordinator_error, by_id=ctx.version >= IDS_SINCE)
 
 
 async def is_move(name: str, commits: list[Commit], ctx: RequestContext) -> bool:
@@ -102,12 +98,4 @@ async def is_move(name: str, commits: list[Commit], ctx: RequestContext) -> bool
 
 @API.on_error
 def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    code = coordinator_error(error)
-    return API.Response(
-        topics=[
-            TopicResult(
-                topic.name, topic.topic_id, [PartitionResult(each.partition_index, code) for each in topic.partitions]
-            )
-            for topic in request.topics
-        ]
-    )
+    return response_with(request, API.response, coordinator_error(error))

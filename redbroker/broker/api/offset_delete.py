@@ -13,7 +13,7 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.topic_lookup import find_topics
+from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import TopicPartition
@@ -26,6 +26,7 @@ API = api(
     request_right=Right.DELETE_GROUP,
     resource_field="group_id",
     resource_rights=(Right.READ_TOPIC,),
+    coordinator=True,
     request="""
         group_id             str
         topics               []
@@ -55,14 +56,12 @@ async def offset_delete(request: Any, ctx: RequestContext) -> Any:
     deletions: list[TopicPartition] = []
     results: list[Any] = []  # in the order of `deletions`
     topics = await find_topics(ctx, Right.READ_TOPIC, [each.name for each in request.topics])
-    for wanted, topic in zip(request.topics, topics, strict=True):
+    for wanted, found in zip(request.topics, topics, strict=True):
         topic_result = TopicResult(wanted.name, [PartitionResult(each.partition_index) for each in wanted.partitions])
         response.topics.append(topic_result)
         for result in topic_result.partitions:
-            if isinstance(topic, ErrorCode):
+            if isinstance(topic := with_partition(found, result.partition_index), ErrorCode):
                 result.error_code = coordinator_error(KafkaError(topic))
-            elif not 0 <= result.partition_index < topic.partitions:
-                result.error_code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
             else:
                 deletions.append(TopicPartition(topic.name, result.partition_index))
                 results.append(result)
@@ -73,8 +72,3 @@ async def offset_delete(request: Any, ctx: RequestContext) -> Any:
     if deleted := [str(each) for each, error in zip(deletions, errors, strict=True) if not error]:
         ctx.changed("delete offsets", group=request.group_id, partitions=" ".join(deleted))
     return response
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=coordinator_error(error))

@@ -73,7 +73,6 @@ API = api(
     """,
 )
 Response = API.Response
-OldTopicResult, OldPartitionResult = API.response.struct("topics"), API.response.struct("topics.partitions")
 GroupResult = API.response.struct("groups")
 TopicResult, PartitionResult = API.response.struct("groups.topics"), API.response.struct("groups.topics.partitions")
 WantedGroup = API.request.struct("groups")
@@ -87,20 +86,20 @@ IDS_SINCE = 10
 @API
 async def offset_fetch(request: Any, ctx: RequestContext) -> Any:
     async def fetch(group: Any) -> Any:
-        try:
-            return GroupResult(group.group_id, await committed_offsets(group, ctx, stable=request.require_stable))
-        except KafkaError as error:
-            return GroupResult(group.group_id, error_code=coordinator_error(error))
+        return GroupResult(group.group_id, await committed_offsets(group, ctx, stable=request.require_stable))
 
-    groups = await for_each(wanted_groups(request, ctx.version), fetch)
+    groups = await for_each(wanted_groups(request, ctx.version), fetch, rejected)
     return Response(groups=groups) if ctx.version >= GROUPS_SINCE else old_response(groups[0], request, ctx.version)
 
 
 @API.on_error
 def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    error_code = coordinator_error(error)
-    groups = [GroupResult(group.group_id, error_code=error_code) for group in wanted_groups(request, version)]
+    groups = [rejected(group, error) for group in wanted_groups(request, version)]
     return Response(groups=groups) if version >= GROUPS_SINCE else old_response(groups[0], request, version)
+
+
+def rejected(group: Any, error: KafkaError) -> Any:
+    return GroupResult(group.group_id, error_code=coordinator_error(error))
 
 
 def wanted_groups(request: Any, version: int) -> list[Any]:
@@ -114,33 +113,14 @@ def wanted_groups(request: Any, version: int) -> list[Any]:
 
 
 def old_response(group: Any, request: Any, version: int) -> Any:
-    """Return the response of the versions before v8, which contains one group."""
+    """Return the response of the versions before v8, which contains one group. Its topics have the same fields."""
     if group.error_code and version < RESPONSE_ERROR_SINCE:
-        return Response(
-            topics=[
-                OldTopicResult(
-                    topic.name,
-                    [OldPartitionResult(index, -1, -1, "", group.error_code) for index in topic.partition_indexes],
-                )
-                for topic in request.topics
-            ]
-        )
-    return Response(
-        error_code=group.error_code,
-        topics=[
-            OldTopicResult(
-                topic.name,
-                [
-                    OldPartitionResult(
-                        each.partition_index, each.committed_offset, each.committed_leader_epoch, each.metadata,
-                        each.error_code,
-                    )
-                    for each in topic.partitions
-                ],
-            )
-            for topic in group.topics
-        ],
-    )  # fmt: skip
+        topics = [
+            TopicResult(topic.name, partitions=partition_results(group.error_code, topic.partition_indexes, {}))
+            for topic in request.topics
+        ]
+        return Response(topics=topics)
+    return Response(error_code=group.error_code, topics=group.topics)
 
 
 async def committed_offsets(group: Any, ctx: RequestContext, *, stable: bool) -> list[Any]:

@@ -15,7 +15,7 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.topic_lookup import find_topics, outdated
+from redbroker.broker.requests.topic_lookup import find_topics, outdated, with_partition
 from redbroker.broker.state.leader_epochs import check_leader_epoch
 from redbroker.engine.cluster.topic import Topic
 from redbroker.errors import ErrorCode, KafkaError
@@ -53,19 +53,13 @@ PartitionResult = API.response.struct("topics.partitions")
 
 @API
 async def offset_for_leader_epoch(request: Any, ctx: RequestContext) -> Any:
-    response = Response()
+    response = error_response(request, KafkaError(ErrorCode.NONE), ctx.version)
     lookups: list[tuple[Topic, Any, Any]] = []
     topics = await find_topics(ctx, Right.DESCRIBE_TOPIC, [each.topic for each in request.topics])
-    for wanted_topic, topic in zip(request.topics, topics, strict=True):
-        topic_result = TopicResult(topic=wanted_topic.topic)
-        response.topics.append(topic_result)
-        for wanted in wanted_topic.partitions:
-            result = PartitionResult(partition=wanted.partition)
-            topic_result.partitions.append(result)
-            if isinstance(topic, ErrorCode):
+    for wanted_topic, found, topic_result in zip(request.topics, topics, response.topics, strict=True):
+        for wanted, result in zip(wanted_topic.partitions, topic_result.partitions, strict=True):
+            if isinstance(topic := with_partition(found, wanted.partition), ErrorCode):
                 result.error_code = topic
-            elif not 0 <= wanted.partition < topic.partitions:
-                result.error_code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
             else:
                 lookups.append((topic, wanted, result))
     if lookups:
@@ -75,17 +69,11 @@ async def offset_for_leader_epoch(request: Any, ctx: RequestContext) -> Any:
 
 @API.on_error
 def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(
-        topics=[
-            TopicResult(
-                topic=topic.topic,
-                partitions=[
-                    PartitionResult(partition=each.partition, error_code=error.code) for each in topic.partitions
-                ],
-            )
-            for topic in request.topics
-        ]
-    )
+    topics = [
+        TopicResult(topic.topic, [PartitionResult(error.code, each.partition) for each in topic.partitions])
+        for topic in request.topics
+    ]
+    return Response(topics=topics)
 
 
 async def look_up(lookups: Sequence[tuple[Topic, Any, Any]], ctx: RequestContext) -> None:

@@ -42,8 +42,3 @@ async def sasl_authenticate(request: Any, ctx: RequestContext) -> Any:
     finally:
         ctx.closes = login.failed
     return API.Response(auth_bytes=auth_bytes, session_lifetime_ms=lifetime_ms)
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return API.Response(error_code=error.code, error_message=error.message)

@@ -36,8 +36,3 @@ async def sasl_handshake(request: Any, ctx: RequestContext) -> Any:
     code = ctx.login.begin(request.mechanism)
     ctx.closes = ctx.login.failed
     return API.Response(error_code=code, mechanisms=ctx.login.mechanisms)
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return API.Response(error_code=error.code)

@@ -86,8 +86,3 @@ async def share_acknowledge(request: Any, ctx: RequestContext) -> Any:
     return Response(
         acquisition_lock_timeout_ms=settings.group_share_record_lock_duration_ms, responses=list(topics.values())
     )
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=error.code, error_message=short_message(error))

@@ -28,7 +28,7 @@ from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import Draining, RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.share_acknowledgements import acknowledge, check_member
-from redbroker.broker.requests.topic_lookup import find_topics, outdated
+from redbroker.broker.requests.topic_lookup import find_topics, outdated, with_partition
 from redbroker.broker.state.share_sessions import BEGIN, END, Partition, ShareSession
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.shares.reader import Delivery
@@ -141,11 +141,6 @@ async def share_fetch(request: Any, ctx: RequestContext) -> Any:
     )
 
 
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=error.code, error_message=short_message(error))
-
-
 async def session_of(request: Any, ctx: RequestContext) -> ShareSession:
     """Begin or continue the session of the member, with the changes of this request."""
     sessions = ctx.broker.share_sessions
@@ -175,10 +170,10 @@ async def fetch(request: Any, session: ShareSession, ctx: RequestContext) -> Out
     topics = await find_topics(ctx, READ_TOPIC, [topic_id for topic_id, _ in partitions])
     rejected, found = dict[Partition, KafkaError](), dict[Partition, tuple[Topic, int]]()
     for each, topic in zip(partitions, topics, strict=True):
-        if isinstance(topic, Topic) and 0 <= each[1] < topic.partitions:
-            found[each] = topic, each[1]
+        if isinstance(known := with_partition(topic, each[1]), ErrorCode):
+            rejected[each] = KafkaError(known)
         else:
-            rejected[each] = KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if isinstance(topic, Topic) else topic)
+            found[each] = known, each[1]
     # With a denied partition, the request still waits, because many clients repeat it at once.
     denied = {each for each, error in rejected.items() if error.code == ErrorCode.TOPIC_AUTHORIZATION_FAILED}
     if lost := denied & session.holding:

@@ -18,11 +18,10 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.group_descriptions import assignment_of
 from redbroker.broker.requests.groups import require_share_groups
 from redbroker.config import Settings
-from redbroker.engine.groups.errors import check_group_id, coordinator_error
+from redbroker.engine.groups.errors import check_group_id
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.reconciliation import LEAVE
 from redbroker.machines.share_group import JOIN, ShareHeartbeat
@@ -35,6 +34,7 @@ API = api(
     request_right=Right.READ_GROUP,
     resource_field="group_id",
     resource_rights=(Right.DESCRIBE_TOPIC,),
+    coordinator=True,
     request="""
         group_id                 str    0+
         member_id                str    0+
@@ -85,11 +85,6 @@ async def share_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
         heartbeat_interval_ms=ctx.engine.groups.settings_of(request.group_id).group_share_heartbeat_interval_ms,
         assignment=None if result.assigned is None else assignment_of(API.response, "assignment", result.assigned),
     )
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=coordinator_error(error), error_message=short_message(error))
 
 
 def invalid_field(request: Any, settings: Settings) -> str | None:

@@ -17,8 +17,6 @@ from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.groups import delayed
-from redbroker.engine.groups.errors import coordinator_error
-from redbroker.errors import KafkaError
 from redbroker.machines.classic_group import SyncGroup, SyncGroupResponse
 
 API = api(
@@ -29,6 +27,7 @@ API = api(
     request_right=Right.READ_GROUP,
     resource_field="group_id",
     delayable=True,
+    coordinator=True,
     request="""
         group_id           str
         generation_id      i32
@@ -65,8 +64,3 @@ async def sync_group(request: Any, ctx: RequestContext) -> Any:
         ctx.engine.groups.handle(request.group_id, event), ctx, request.group_id, request.member_id
     )
     return Response(protocol_type=synced.protocol_type, protocol_name=synced.protocol, assignment=synced.assignment)
-
-
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=coordinator_error(error))

@@ -17,7 +17,7 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.commits import store_offsets
+from redbroker.broker.requests.commits import response_with, store_offsets
 from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.groups.offsets import Commit
@@ -59,8 +59,6 @@ API = api(
                 error_code                  i16
     """,
 )
-TopicResult = API.response.struct("topics")
-PartitionResult = API.response.struct("topics.partitions")
 
 ADDS_SINCE = 5
 IDS_SINCE = 6
@@ -73,7 +71,6 @@ STALE = frozenset({ErrorCode.STALE_MEMBER_EPOCH, ErrorCode.GROUP_ID_NOT_FOUND})
 async def txn_offset_commit(request: Any, ctx: RequestContext) -> Any:
     ctx.require(Right.READ_GROUP, request.group_id)
     check_group_id(request.group_id)
-    response = error_response(request, KafkaError(ErrorCode.NONE), ctx.version)
 
     async def store(commits: list[Commit]) -> Sequence[KafkaError | None]:
         name, producer = request.transactional_id, ProducerEpoch(request.producer_id, request.producer_epoch)
@@ -83,21 +80,12 @@ async def txn_offset_commit(request: Any, ctx: RequestContext) -> Any:
         )  # fmt: skip
 
     code_of = partial(error_code, version=ctx.version)
-    await store_offsets(request, response, ctx, store, code_of, by_id=ctx.version >= IDS_SINCE)
-    return response
+    return await store_offsets(request, API.response, ctx, store, code_of, by_id=ctx.version >= IDS_SINCE)
 
 
 @API.on_error
 def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    code = error_code(error, version)
-    return API.Response(
-        topics=[
-            TopicResult(
-                topic.name, topic.topic_id, [PartitionResult(each.partition_index, code) for each in topic.partitions]
-            )
-            for topic in request.topics
-        ]
-    )
+    return response_with(request, API.response, error_code(error, version))
 
 
 def error_code(error: KafkaError, version: int) -> ErrorCode:

@@ -18,7 +18,7 @@ from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import for_each
-from redbroker.broker.requests.topic_lookup import find_topics
+from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.engine.cluster.topic import Topic
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import ProducerEpoch
@@ -66,8 +66,6 @@ async def write_txn_markers(request: Any, ctx: RequestContext) -> Any:
         marker, topic, result = work
         if isinstance(topic, ErrorCode):
             result.error_code = topic
-        elif not 0 <= result.partition_index < topic.partitions:
-            result.error_code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         else:
             producer = ProducerEpoch(marker.producer_id, marker.producer_epoch)
             try:
@@ -80,7 +78,7 @@ async def write_txn_markers(request: Any, ctx: RequestContext) -> Any:
                 ctx.changed(change_of(marker), producer_id=str(marker.producer_id), partitions=place, failure=error)
 
     wanted = [
-        (marker, topics[topic.name], result)
+        (marker, with_partition(topics[topic.name], result.partition_index), result)
         for marker, marker_result in zip(request.markers, response.markers, strict=True)
         for topic in marker_result.topics
         for result in topic.partitions

@@ -46,14 +46,25 @@ def repeated(keys: Iterable[Hashable]) -> set[Hashable]:
     return {key for key, count in Counter(keys).items() if count > 1}
 
 
-async def for_each(items: Sequence[Item], work: Callable[[Item], Awaitable[Result]]) -> list[Result]:
-    """Call `work` for every item, at most `PARALLEL_MAX` at a time. Return the results in the order of the items."""
+async def for_each(
+    items: Sequence[Item], work: Callable[[Item], Awaitable[Result]],
+    rejected: Callable[[Item, KafkaError], Result] | None = None,
+) -> list[Result]:  # fmt: skip
+    """Call `work` for every item, at most `PARALLEL_MAX` at a time. Return the results in the order of the items.
+
+    `rejected` returns the result of an item whose work raises a KafkaError.
+    """
     results: dict[int, Result] = {}
     remaining = iter(enumerate(items))
 
     async def work_on_remaining() -> None:
         for index, item in remaining:
-            results[index] = await work(item)
+            try:
+                results[index] = await work(item)
+            except KafkaError as error:
+                if rejected is None:
+                    raise
+                results[index] = rejected(item, error)
             if index % PAUSE_ITEMS == 0:
                 await anyio.lowlevel.checkpoint()  # a million rejected items wait for nothing and would block the loop
 

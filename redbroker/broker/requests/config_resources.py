@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import existing_topic, in_turns, refresh_topics, repeated
+from redbroker.broker.requests.admin import existing_topic, in_turns, refresh_topics, repeated, short_message
 from redbroker.config import Settings
 from redbroker.engine.cluster.rendezvous import Worker
 from redbroker.errors import ErrorCode, KafkaError
@@ -36,6 +36,7 @@ from redbroker.kafka_configs.values import (
     topic_default,
 )
 from redbroker.machines.classic_group import INITIAL_DELAY_MS
+from redbroker.wire.schema import Struct
 
 DESCRIBE_RIGHTS = (Right.DESCRIBE_CONFIGS_TOPIC, Right.DESCRIBE_CONFIGS_GROUP, Right.DESCRIBE_CONFIGS_CLUSTER)
 ALTER_RIGHTS = (Right.ALTER_CONFIGS_TOPIC, Right.ALTER_CONFIGS_GROUP, Right.ALTER_CONFIGS_CLUSTER)
@@ -169,14 +170,12 @@ def require_config_right(ctx: RequestContext, rights: Sequence[Right], resource_
         ctx.require(cluster_right)
 
 
-async def alter(
-    resources: Sequence[Any], plan: Plan, validate_only: bool, ctx: RequestContext
-) -> list[KafkaError | None]:
-    """Change one resource after the other. Return the error of each, or None."""
+async def alter(request: Any, response: Struct, plan: Plan, ctx: RequestContext) -> Any:
+    """Change one resource after the other. Return the response of AlterConfigs or IncrementalAlterConfigs."""
     await refresh_topics(ctx)
-    duplicates = repeated((each.resource_type, each.resource_name) for each in resources)
+    duplicates = repeated((each.resource_type, each.resource_name) for each in request.resources)
     errors: list[KafkaError | None] = []
-    async for each in in_turns(resources):
+    async for each in in_turns(request.resources):
         try:
             require_config_right(ctx, ALTER_RIGHTS, each.resource_type, each.resource_name)
             if (each.resource_type, each.resource_name) in duplicates:
@@ -185,7 +184,7 @@ async def alter(
                 raise invalid("Error due to duplicate config keys")
             current, configure = alterable(each.resource_type, each.resource_name, ctx)
             changes = plan(each, current)
-            if validate_only:
+            if request.validate_only:
                 await configure(changes.set, changes.unset, validate_only=True)
             else:
                 values = [f"{name}={value if name in current.table else HIDDEN}" for name, value in changes.set.items()]
@@ -196,7 +195,16 @@ async def alter(
             errors.append(None)
         except KafkaError as error:
             errors.append(error)
-    return errors
+    return altered(request, response, errors)
+
+
+def altered(request: Any, response: Struct, errors: Sequence[KafkaError | None]) -> Any:
+    """Return the response with the error of each resource, or None."""
+    Result, results = response.struct("responses"), []
+    for each, error in zip(request.resources, errors, strict=True):
+        code, message = (error.code, short_message(error)) if error else (ErrorCode.NONE, None)
+        results.append(Result(code, message, each.resource_type, each.resource_name))
+    return response.cls(responses=results)
 
 
 def alterable(resource_type: int, name: str, ctx: RequestContext) -> tuple[Current, Callable[..., Awaitable[object]]]:

@@ -27,7 +27,7 @@ TOO_LARGE = KafkaError(ErrorCode.INVALID_REQUEST, "The response would be too lar
 
 
 async def described_groups(
-    names: Sequence[str], ctx: RequestContext, describe: Callable[[str, Any], Any],
+    names: Sequence[str], ctx: RequestContext, describe: Callable[[str, Any, RequestContext], Any],
     rejected: Callable[[str, KafkaError], Any], nbytes: Callable[[Any], int], *, operations: bool,
 ) -> list[Any]:  # fmt: skip
     """Return an entry for each group, with its authorized operations if `operations`.
@@ -46,7 +46,7 @@ async def described_groups(
         for name in chunk:
             found = errors.get(name) or groups[name]
             try:
-                entry = rejected(name, found) if isinstance(found, KafkaError) else describe(name, found)
+                entry = rejected(name, found) if isinstance(found, KafkaError) else describe(name, found, ctx)
             except KafkaError as error:
                 entry = rejected(name, error)
             if operations and not entry.error_code:

@@ -8,7 +8,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Any, Literal
 
 from redbroker.broker.authorizer import Right
-from redbroker.broker.requests.topic_lookup import find_topics
+from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.broker.state.share_sessions import Partition, ShareSession
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
@@ -52,9 +52,9 @@ async def acknowledge(
     settings = ctx.engine.topics.configs.group_settings(session.group)
     limits = ShareLimits.of(settings)
 
-    async def one(topic: Topic | ErrorCode, number: int, batches: Sequence[Any]) -> KafkaError | None:
-        if not isinstance(topic, Topic) or not 0 <= number < topic.partitions:
-            return KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if isinstance(topic, Topic) else topic)
+    async def one(found: Topic | ErrorCode, number: int, batches: Sequence[Any]) -> KafkaError | None:
+        if isinstance(topic := with_partition(found, number), ErrorCode):
+            return KafkaError(topic)
         try:
             wanted = list(read(batches, renews))
             if not settings.group_share_renewals and any(each.type == "renew" for each in wanted):

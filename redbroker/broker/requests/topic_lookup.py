@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.cluster.topics import Topics
 
-__all__ = ["UNKNOWN", "find_topics", "known_topic", "outdated"]
+__all__ = ["UNKNOWN", "find_topics", "known_topic", "outdated", "with_partition"]
 
 UNKNOWN = (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID)
 
@@ -55,6 +55,13 @@ async def find_topics(ctx: RequestContext, right: Right | None, keys: Sequence[s
     return [
         known_topic(ctx, right, key) if topic in UNKNOWN else topic for key, topic in zip(keys, topics, strict=True)
     ]
+
+
+def with_partition(topic: Topic | ErrorCode, number: int) -> Topic | ErrorCode:
+    """Return the topic if it has this partition, or else the error code that rejects the partition."""
+    if isinstance(topic, ErrorCode) or 0 <= number < topic.partitions:
+        return topic
+    return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
 def outdated(error: KafkaError, topics: Topics, by_id: bool = False) -> KafkaError:
