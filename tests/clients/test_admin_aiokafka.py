@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 
-import anyio
 import pytest
 from aiokafka import AIOKafkaProducer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic, RecordsToDelete
@@ -13,6 +12,7 @@ from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from aiokafka.errors import NotLeaderForPartitionError
 
 from tests.clients.conftest import Cluster
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -21,15 +21,6 @@ async def admin(cluster: Cluster) -> AsyncIterator[AIOKafkaAdminClient]:
     await client.start()
     yield client
     await client.close()
-
-
-async def eventually(look: Callable[[], Awaitable[bool]]) -> bool:
-    """Each worker returns metadata from its cache, which is updated milliseconds after a change."""
-    for _ in range(250):
-        if await look():
-            return True
-        await anyio.sleep(0.02)
-    return False
 
 
 async def test_a_topic_is_created_gets_more_partitions_and_is_deleted(admin: AIOKafkaAdminClient, topic: str) -> None:
@@ -44,14 +35,14 @@ async def test_a_topic_is_created_gets_more_partitions_and_is_deleted(admin: AIO
         (described,) = await admin.describe_topics([topic])
         return len(described["partitions"]) == 5
 
-    assert await eventually(has_grown)
+    await until(has_grown)  # each worker returns metadata from its cache
     deleted = await admin.delete_topics([topic])
     assert deleted.topic_error_codes[0][1] == 0
 
     async def is_gone() -> bool:
         return topic not in await admin.list_topics()
 
-    assert await eventually(is_gone)
+    await until(is_gone)
 
 
 async def test_configs_are_read_and_replaced(admin: AIOKafkaAdminClient, topic: str) -> None:
@@ -84,4 +75,4 @@ async def test_records_are_deleted(cluster: Cluster, admin: AIOKafkaAdminClient,
             return await admin.delete_records({zero: RecordsToDelete(before_offset=3)}) == {zero: 3}
         return False
 
-    assert await eventually(are_deleted)
+    await until(are_deleted)

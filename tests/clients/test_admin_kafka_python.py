@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
@@ -11,6 +10,7 @@ from kafka.admin import ConfigResource, ConfigResourceType
 from kafka.errors import InvalidPartitionsError, TopicAlreadyExistsError, UnknownTopicOrPartitionError
 
 from tests.clients.conftest import Cluster
+from tests.support.servers import wait_until
 
 
 @pytest.fixture
@@ -29,18 +29,13 @@ def produce(cluster: Cluster, topic: str, records: int) -> None:
         producer.close(timeout=5)
 
 
-def eventually(holds: Callable[[], bool]) -> bool:
-    """Each worker returns metadata from its cache, which is updated milliseconds after a change."""
-    return any(holds() or time.sleep(0.02) for _ in range(250))
-
-
 def test_a_topic_is_created_gets_more_partitions_and_is_deleted(admin: KafkaAdminClient, topic: str) -> None:
     made = admin.create_topics({topic: {"num_partitions": 2, "configs": {"retention.ms": "60000"}}})["topics"][0]
     assert (made["num_partitions"], made["configs"]["retention.ms"]["value"]) == (2, "60000")
     with pytest.raises(TopicAlreadyExistsError):
         admin.create_topics([topic])
     admin.create_partitions({topic: 5})
-    assert eventually(lambda: len(admin.describe_topics([topic])[0]["partitions"]) == 5)
+    wait_until(lambda: len(admin.describe_topics([topic])[0]["partitions"]) == 5)
     with pytest.raises(InvalidPartitionsError):
         admin.create_partitions({topic: 5})
     admin.delete_topics([topic])
