@@ -1,8 +1,9 @@
-"""Consumer groups (KIP-848): each event, and invariants for any order of events."""
+"""Consumer groups (KIP-848): what `scenarios/consumer_*.txt` do not show, and invariants for any order of events."""
 
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -18,12 +19,7 @@ from redbroker.config import Settings
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import HeartbeatResponse
 from redbroker.machines.assignors import NONE, Partitions
-from redbroker.machines.consumer_group import (
-    ConsumerGroup,
-    ConsumerHeartbeat,
-    from_json,
-    step,
-)
+from redbroker.machines.consumer_group import ConsumerGroup, ConsumerHeartbeat, from_json, step
 from redbroker.machines.group import Expire, GroupContext, Refresh, Tick
 from redbroker.wire.consumer_protocol import read_assignment, read_subscription, write_assignment
 from tests.machines.topics import Topic, of
@@ -101,25 +97,9 @@ def story() -> Story:
 # --- members and partitions ----------------------------------------------------------------------------------
 
 
-def test_the_first_member_gets_all_partitions_immediately(story: Story) -> None:
-    assert story.join("a") == HeartbeatResponse("a", 1, of(ORDERS, *range(6)), reconciled=True)
-    assert story.now.state == "Stable"
-    assert story.touched == {"a"}
-
-
-def test_a_second_member_gets_its_half_after_the_first_has_revoked_it(story: Story) -> None:
-    story.join("a")
-    assert story.join("b") == HeartbeatResponse("b", 2, NONE, reconciled=False)
-    assert story.heartbeat("a", 1) == HeartbeatResponse("a", 1, of(ORDERS, 0, 1, 2), reconciled=False)
-    assert story.heartbeat("b", 2) == HeartbeatResponse("b", 2, None, reconciled=False)
-    assert story.heartbeat("a", 1) == HeartbeatResponse("a", 1, None, reconciled=False)
-    assert story.heartbeat("a", 1, owned=of(ORDERS, 0, 1, 2)) == HeartbeatResponse("a", 2, None, reconciled=True)
-    assert story.heartbeat("b", 2) == HeartbeatResponse("b", 2, of(ORDERS, 3, 4, 5), reconciled=True)
-    assert story.now.state == "Stable"
-
-
 def test_a_heartbeat_with_nothing_new_changes_nothing(story: Story) -> None:
     story.join("a")
+    assert story.touched == {"a"}
     before = story.group
     assert story.heartbeat("a", 1) == HeartbeatResponse("a", 1)
     assert story.heartbeat("a", 1, owned=of(ORDERS, *range(6))) == HeartbeatResponse("a", 1)
@@ -127,11 +107,12 @@ def test_a_heartbeat_with_nothing_new_changes_nothing(story: Story) -> None:
     assert story.touched == frozenset()
 
 
-def test_a_heartbeat_with_all_fields_returns_the_assignment_again(story: Story) -> None:
+def test_a_heartbeat_with_all_fields_or_epoch_0_returns_the_assignment_again(story: Story) -> None:
     story.join("a")
     everything = of(ORDERS, *range(6))
     response = story.heartbeat("a", 1, rebalance_timeout_ms=1_000, topics=("orders",), owned=everything)
     assert response == HeartbeatResponse("a", 1, everything)
+    assert story.heartbeat("a", 0) == response
 
 
 @given(st.sampled_from(["ba", "bac", "dcab", "cabed"]), st.integers(0, 4), st.integers(1, 15), st.booleans())
@@ -153,20 +134,10 @@ def test_only_the_partitions_of_a_replaced_member_move(
     assert all(before[name] <= story.has(name) for name in names if name != gone)
 
 
-def test_the_partitions_of_a_member_that_leaves_are_free_immediately(story: Story) -> None:
-    story.join("a")
-    story.join("b")
-    story.settle()
-    assert story.heartbeat("a", -1) == HeartbeatResponse("a", -1)
-    assert story.heartbeat("b", 2) == HeartbeatResponse("b", 3, of(ORDERS, *range(6)))
-    assert story.heartbeat("b", -1) == HeartbeatResponse("b", -1)
-    assert story.now.state == "Empty"
-    assert not story.now.target
-
-
 def test_an_empty_group_keeps_its_epoch(story: Story) -> None:
     story.join("a")
-    story.heartbeat("a", -1)
+    assert story.heartbeat("a", -1) == HeartbeatResponse("a", -1)
+    assert not story.now.target
     assert story.join("a").member_epoch == 3
 
 
@@ -187,14 +158,11 @@ def test_expiry_of_unknown_members_changes_nothing(story: Story) -> None:
     assert story.group is before
 
 
-def test_only_a_join_creates_a_group() -> None:
-    for event in (Tick(), Expire(("a",)), Refresh()):
-        assert step(None, event, 0, SETTINGS, with_topics(TOPICS)).group is None
-    assert step(None, ConsumerHeartbeat("a", 1), 0, SETTINGS, with_topics(TOPICS)).group is None
-    assert (
-        code_of(step(None, ConsumerHeartbeat("a", -1), 0, SETTINGS, with_topics(TOPICS)).response)
-        == ErrorCode.UNKNOWN_MEMBER_ID
-    )
+def test_only_a_join_creates_a_group(story: Story) -> None:
+    for event in (Tick(), Expire(("a",)), Refresh(), ConsumerHeartbeat("a", 1)):
+        story.apply(event)
+        assert story.group is None
+    assert code_of(story.heartbeat("a", -1)) == ErrorCode.UNKNOWN_MEMBER_ID
 
 
 def test_a_rejected_join_creates_no_group(story: Story) -> None:
@@ -204,10 +172,13 @@ def test_a_rejected_join_creates_no_group(story: Story) -> None:
 
 
 def test_a_full_group_rejects_new_members_only(story: Story) -> None:
-    for member in "abcde":
+    for member in "abcd":
         story.join(member)
+    story.join("e", instance_id="pod-0")
     assert code_of(story.join("f")) == ErrorCode.GROUP_MAX_SIZE_REACHED
     assert story.join("a").member_id == "a"
+    story.heartbeat("e", -2, instance_id="pod-0")
+    assert story.join("f", instance_id="pod-0").member_id == "f"
 
 
 # --- epochs ----------------------------------------------------------------------------------------------------
@@ -225,14 +196,6 @@ def test_a_heartbeat_needs_the_last_epoch_or_the_previous_one_without_other_part
     assert story.touched == {"a"}
 
 
-def test_a_member_can_join_again_with_epoch_0(story: Story) -> None:
-    story.join("a")
-    story.join("b")
-    story.settle()
-    has = story.has("a")
-    assert story.join("a") == HeartbeatResponse("a", 2, has)
-
-
 def test_an_unknown_member_is_rejected(story: Story) -> None:
     story.join("a")
     assert code_of(story.heartbeat("b", 1)) == ErrorCode.UNKNOWN_MEMBER_ID
@@ -240,25 +203,11 @@ def test_an_unknown_member_is_rejected(story: Story) -> None:
     assert code_of(story.heartbeat("a", 1, instance_id="i")) == ErrorCode.UNKNOWN_MEMBER_ID
 
 
-def test_a_member_that_does_not_revoke_in_time_is_removed(story: Story) -> None:
-    story.join("a")
-    story.join("b")
-    story.heartbeat("a", 1)
-    assert story.now.next_deadline_ms == 1_000
-    story.now_ms = 999
-    story.apply(Tick())
-    assert "a" in story.now.members
-    story.now_ms = 1_000
-    story.apply(Tick())
-    assert story.now.members.keys() == {"b"}
-    assert story.now.next_deadline_ms is None
-    assert story.heartbeat("b", 2).assigned == of(ORDERS, *range(6))
-
-
 def test_a_deadline_that_no_worker_checked_begins_again(story: Story) -> None:
     story.join("a")
     story.join("b")
     story.heartbeat("a", 1)
+    assert story.now.next_deadline_ms == 1_000
     story.now_ms = 60_000
     story.apply(Tick())
     assert story.now.members.keys() == {"a", "b"}
@@ -296,13 +245,6 @@ def test_a_topic_that_is_unsubscribed_during_a_revocation_is_also_revoked(story:
     assert story.now.members["a"].held == held
 
 
-def test_unknown_topics_are_ignored_until_they_exist() -> None:
-    story = Story({"orders": ORDERS})
-    assert story.join("a", "clicks").assigned == NONE
-    story.set_topics({"orders": ORDERS, "clicks": CLICKS})
-    assert story.heartbeat("a", 1) == HeartbeatResponse("a", 2, of(CLICKS, 0, 1))
-
-
 def test_new_partitions_are_assigned_and_other_topics_are_ignored(story: Story) -> None:
     story.join("a")
     before = story.group
@@ -319,14 +261,6 @@ def test_a_deleted_topic_is_revoked_and_a_new_one_with_its_name_is_assigned(stor
     assert story.heartbeat("a", 1, owned=NONE) == HeartbeatResponse("a", 2, of(Topic(UUID(int=3), 2), 0, 1))
     story.set_topics({})
     assert story.heartbeat("a", 2, owned=NONE) == HeartbeatResponse("a", 3, NONE)
-
-
-def test_a_pattern_matches_whole_names_and_new_topics() -> None:
-    story = Story({"eu.orders": ORDERS, "eu.orders.old": CLICKS})
-    assert story.join("a", topics=None, pattern=r"\w+\.orders").assigned == of(ORDERS, *range(6))
-    us = Topic(UUID(int=4), 1)
-    story.set_topics({"eu.orders": ORDERS, "us.orders": us})
-    assert story.heartbeat("a", 1) == HeartbeatResponse("a", 2, of(ORDERS, *range(6)) | of(us, 0))
 
 
 def test_an_empty_pattern_removes_the_pattern(story: Story) -> None:
@@ -355,41 +289,11 @@ def test_the_assignor_that_most_members_request_is_used(story: Story) -> None:
 # --- static members ------------------------------------------------------------------------------------------------
 
 
-def test_a_static_member_that_restarts_keeps_its_partitions(story: Story) -> None:
-    story.join("a1", instance_id="pod-0")
-    story.join("b", instance_id="pod-1")
-    story.settle()
-    has = story.has("a1")
-    assert story.heartbeat("a1", -2, instance_id="pod-0") == HeartbeatResponse("a1", -2)
-    assert story.heartbeat("b", 2, instance_id="pod-1") == HeartbeatResponse("b", 2)
-    assert story.join("a2", instance_id="pod-0") == HeartbeatResponse("a2", 2, has)
-    assert code_of(story.heartbeat("a1", 2, instance_id="pod-0")) == ErrorCode.FENCED_INSTANCE_ID
-    assert code_of(story.heartbeat("a1", -1, instance_id="pod-0")) == ErrorCode.FENCED_INSTANCE_ID
-    assert story.now.state == "Stable"
-    assert story.now.epoch == 2
-
-
 def test_a_static_member_can_keep_its_member_id(story: Story) -> None:
     story.join("a", instance_id="pod-0")
     story.heartbeat("a", -2, instance_id="pod-0")
     assert code_of(story.heartbeat("a", 1, instance_id="pod-0")) == ErrorCode.FENCED_MEMBER_EPOCH
     assert story.join("a", instance_id="pod-0") == HeartbeatResponse("a", 1, of(ORDERS, *range(6)))
-
-
-def test_an_instance_id_in_use_is_rejected(story: Story) -> None:
-    story.join("a", instance_id="pod-0")
-    before = story.group
-    assert code_of(story.join("b", instance_id="pod-0")) == ErrorCode.UNRELEASED_INSTANCE_ID
-    assert story.group is before
-
-
-def test_a_static_member_that_does_not_return_is_removed_when_its_session_expires(story: Story) -> None:
-    story.join("a", instance_id="pod-0")
-    story.join("b")
-    story.settle()
-    story.heartbeat("a", -2, instance_id="pod-0")
-    story.apply(Expire(("a",)))
-    assert story.heartbeat("b", 2).assigned == of(ORDERS, *range(6))
 
 
 def test_a_static_member_that_leaves_temporarily_completes_its_revocation(story: Story) -> None:
@@ -399,13 +303,6 @@ def test_a_static_member_that_leaves_temporarily_completes_its_revocation(story:
     story.heartbeat("a", -2, instance_id="pod-0")
     assert story.heartbeat("b", 2).assigned == of(ORDERS, 3, 4, 5)
     assert story.now.next_deadline_ms is None
-
-
-def test_a_static_member_can_join_a_full_group_again(story: Story) -> None:
-    for member in "abcde":
-        story.join(member, instance_id=f"pod-{member}")
-    story.heartbeat("a", -2, instance_id="pod-a")
-    assert story.join("f", instance_id="pod-a").member_id == "f"
 
 
 # --- sessions and owners ---------------------------------------------------------------------------------------------
@@ -628,19 +525,10 @@ TestAnyOrder = AnyOrder.TestCase
 TestAnyOrder.settings = hypothesis_settings(max_examples=60, stateful_step_count=40)
 
 
-@pytest.mark.parametrize("members", [200])
-def test_two_hundred_members_join_quickly(members: int) -> None:
-    import time
-
-    story = Story({"orders": Topic(UUID(int=1), 400)})
-    began = time.process_time()
-    for number in range(members):
-        step_result = step(
-            story.group,
-            ConsumerHeartbeat(f"m{number}", 0, topics=("orders",), owned=NONE, rebalance_timeout_ms=1),
-            0,
-            Settings(),
-            with_topics(story.topics),
-        )
-        story.group = step_result.group
-    assert time.process_time() - began < 2
+def test_two_hundred_members_join_quickly() -> None:
+    group, settings, context = None, Settings(), with_topics({"orders": Topic(UUID(int=1), 400)})
+    began_s = time.process_time()
+    for number in range(200):
+        event = ConsumerHeartbeat(f"m{number}", 0, topics=("orders",), owned=NONE, rebalance_timeout_ms=1)
+        group = step(group, event, 0, settings, context).group
+    assert time.process_time() - began_s < 2

@@ -20,12 +20,19 @@ def test_a_scenario_has_the_expected_results(path: Path) -> None:
     assert played == path.read_text()
 
 
-def test_the_session_of_a_classic_member_is_reconciled_unless_it_must_join_again() -> None:
+def play_of(*lines: str) -> Play:
     play = Play()
-    for line in ("topics orders=2", "classic_join x orders", "wait 200", "wait 800", "classic_join x orders"):
+    for line in lines:
         play.do(line)
-    play.do("classic_sync x x=orders:0+orders:1")
-    play.do("join n orders")
+    return play
+
+
+CLASSIC = ("topics orders=2", "classic_join x orders", "wait 200", "wait 800", "classic_join x orders")
+"""x is the only member of a classic group."""
+
+
+def test_the_session_of_a_classic_member_is_reconciled_unless_it_must_join_again() -> None:
+    play = play_of(*CLASSIC, "classic_sync x x=orders:0+orders:1", "join n orders")
     session = play.group.sessions()["x"]
     assert (session.timeout_ms, session.classic, session.reconciled) == (10_000, True, False)
     play.do("classic_join x orders")
@@ -38,9 +45,7 @@ def test_the_session_of_a_classic_member_is_reconciled_unless_it_must_join_again
     ("bidirectional", True, True), ("upgrade", True, False), ("downgrade", False, True), ("disabled", False, False),
 ])  # fmt: skip
 def test_the_migration_policy_allows_each_direction(policy: str, upgrades: bool, downgrades: bool) -> None:
-    play = Play()
-    for line in ("topics orders=2", "classic_join x orders", "wait 200", "wait 800", "classic_join x orders"):
-        play.do(line)
+    play = play_of(*CLASSIC)
     play.settings = play.settings.model_copy(update={"group_consumer_migration_policy": policy})
     response = play.do("join n orders")
     assert ("GROUP_ID_NOT_FOUND" in response) != upgrades
@@ -50,8 +55,7 @@ def test_the_migration_policy_allows_each_direction(policy: str, upgrades: bool,
 
 
 def test_a_change_of_the_protocol_wakes_a_delayed_join() -> None:
-    play = Play()
-    play.do("topics orders=2")
+    play = play_of("topics orders=2")
     assert play.do("classic_join x orders") == "x: delayed"
     play.do("join n orders")
     assert play.woken
@@ -59,13 +63,6 @@ def test_a_change_of_the_protocol_wakes_a_delayed_join() -> None:
 
 
 # --- wake-ups ----------------------------------------------------------------------------------------------------
-
-
-def play_of(*lines: str) -> Play:
-    play = Play()
-    for line in lines:
-        play.do(line)
-    return play
 
 
 SHARED = (

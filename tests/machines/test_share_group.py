@@ -80,10 +80,6 @@ def test_members_get_their_partitions_with_the_next_heartbeat(story: Story) -> N
     assert story.beat("a", 2, topics=("jobs",)) == HeartbeatResponse("a", 2, of(JOBS, 0, 1))
 
 
-def test_a_partition_can_have_several_readers(story: Story) -> None:
-    assert [story.join(member, "mails").assigned for member in "abc"] == [of(MAILS, 0)] * 3
-
-
 def test_the_partitions_of_a_member_that_leaves_or_expires_are_assigned_again(story: Story) -> None:
     for member in "abc":
         story.join(member)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -13,6 +12,7 @@ from redbroker.errors import ErrorCode
 from redbroker.machines.classic_group import JoinGroup, Leave, LeaveGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from tests.broker.api.calls import assigned
+from tests.support.memberships import Membership
 from tests.support.worker import DirectWorker, only
 
 Owned = API.request.struct("topic_partitions")
@@ -27,29 +27,6 @@ async def join(worker: DirectWorker, member: str, *topics: str, version: int = 1
 
 async def beat(worker: DirectWorker, member: str, epoch: int, **fields: Any) -> Any:
     return await worker.send(API, 1, group_id="g", member_id=member, member_epoch=epoch, **fields)
-
-
-async def all_settled(worker: DirectWorker, topic: Any, members: Sequence[str]) -> dict[str, tuple[int, list[int]]]:
-    """Send heartbeats of all members, and adopt the assignments, until they do not change."""
-    state: dict[str, tuple[int, list[int]]] = {}
-    for _ in range(10):
-        moved = False
-        for member in members:
-            group = await worker.engine.groups.get("g")
-            now = group.members[member]  # type: ignore[union-attr]
-            owned = sorted(number for _, number in now.assigned)
-            response = await beat(
-                worker,
-                member,
-                now.epoch,
-                topic_partitions=[Owned(topic_id=topic.id, partitions=owned)] if owned else [],
-            )
-            assert response.error_code == 0, response.error_message
-            moved = moved or response.assignment is not None or response.member_epoch != now.epoch
-            state[member] = (response.member_epoch, assigned(response) if response.assignment else owned)
-        if not moved:
-            return state
-    raise AssertionError("the group does not settle")
 
 
 @pytest.mark.parametrize("version", [0, 1])
@@ -98,28 +75,26 @@ async def test_in_v0_the_coordinator_creates_the_member_id(worker: DirectWorker)
     assert one.member_id != two.member_id
 
 
-async def test_a_member_that_waits_for_partitions_has_a_shorter_heartbeat_interval(worker: DirectWorker) -> None:
-    await worker.topic("orders", 2)
-    await join(worker, "a", "orders")
-    response = await join(worker, "b", "orders")
-    assert assigned(response) == []
-    assert response.heartbeat_interval_ms == worker.broker.settings.group_consumer_settle_interval_ms
-
-
 async def test_partitions_move_between_members_of_two_workers(workers: list[DirectWorker]) -> None:
-    topic = await workers[0].topic("orders", 6)
-    assert assigned(await join(workers[0], "a", "orders")) == [0, 1, 2, 3, 4, 5]
-    assert assigned(await join(workers[1], "b", "orders")) == []
-    result = await beat(workers[0], "a", 1)
-    assert assigned(result) == [0, 1, 2]
-    assert (await beat(workers[1], "b", 2)).assignment is None
-    done = await beat(workers[1], "a", 1, topic_partitions=[Owned(topic_id=topic.id, partitions=[0, 1, 2])])
-    assert done.member_epoch == 2
-    assert assigned(await beat(workers[0], "b", 2)) == [3, 4, 5]
-    owners = await workers[0].engine.storage.call(
-        b"rb", "HGETALL", f"{workers[0].engine.settings.key_prefix}:{{g:g}}:assignment"
-    )
-    assert dict(zip(owners[::2], owners[1::2], strict=True))[b"orders:3"] == b"b 2 test 127.0.0.1"
+    one, two = workers
+    half = [Owned(topic_id=(await one.topic("orders", 6)).id, partitions=[0, 1, 2])]
+    assert assigned(await join(one, "a", "orders")) == [0, 1, 2, 3, 4, 5]
+    waits = await join(two, "b", "orders")
+    assert (assigned(waits), waits.heartbeat_interval_ms) == ([], two.settings.group_consumer_settle_interval_ms)
+    assert assigned(await beat(one, "a", 1)) == [0, 1, 2]
+    assert (await beat(two, "b", 2)).assignment is None
+    for _ in range(2):  # the first response may be lost
+        assert (await beat(two, "a", 1, topic_partitions=half)).member_epoch == 2
+    for wrong_epoch in (1, 7):
+        assert (await beat(two, "a", wrong_epoch)).error_code == ErrorCode.FENCED_MEMBER_EPOCH
+    assert assigned(await beat(one, "b", 2)) == [3, 4, 5]
+    owners = f"{one.settings.key_prefix}:{{g:g}}:assignment"
+    assert await one.engine.storage.call(b"rb", "HGET", owners, "orders:3") == b"b 2 test 127.0.0.1"
+
+    left = await beat(one, "a", -1)
+    assert (left.error_code, left.member_id, left.member_epoch, left.assignment) == (0, None, -1, None)
+    assert assigned(await beat(two, "b", 2)) == [0, 1, 2, 3, 4, 5]
+    assert (await beat(one, "a", 2)).error_code == ErrorCode.UNKNOWN_MEMBER_ID
 
 
 async def test_a_heartbeat_without_changes_does_not_load_the_group(worker: DirectWorker) -> None:
@@ -163,17 +138,6 @@ async def test_a_member_can_leave_while_the_worker_stops(worker: DirectWorker) -
     assert (await beat(worker, "ann", -1)).error_code == ErrorCode.NONE
 
 
-async def test_the_partitions_of_a_member_that_leaves_go_to_the_others(worker: DirectWorker) -> None:
-    topic = await worker.topic("orders", 4)
-    await join(worker, "a", "orders")
-    await join(worker, "b", "orders")
-    await all_settled(worker, topic, "ab")
-    left = await beat(worker, "a", -1)
-    assert (left.error_code, left.member_id, left.member_epoch, left.assignment) == (0, None, -1, None)
-    assert (await all_settled(worker, topic, "b"))["b"][1] == [0, 1, 2, 3]
-    assert (await beat(worker, "a", 2)).error_code == ErrorCode.UNKNOWN_MEMBER_ID
-
-
 async def test_a_static_member_that_returns_gets_its_old_partitions(worker: DirectWorker) -> None:
     await worker.topic("orders", 2)
     await join(worker, "a1", "orders", instance_id="pod-0")
@@ -183,23 +147,6 @@ async def test_a_static_member_that_returns_gets_its_old_partitions(worker: Dire
     assert assigned(back) == [0, 1]
     assert back.member_epoch == 1
     assert (await beat(worker, "a1", 1, instance_id="pod-0")).error_code == ErrorCode.FENCED_INSTANCE_ID
-
-
-async def test_wrong_epochs_are_fenced_except_after_a_lost_response(worker: DirectWorker) -> None:
-    topic = await worker.topic("orders", 2)
-    await join(worker, "a", "orders")
-    await join(worker, "b", "orders")
-    await beat(worker, "a", 1)
-    await beat(worker, "a", 1, topic_partitions=[Owned(topic_id=topic.id, partitions=[0])])
-    assert (await beat(worker, "a", 7)).error_code == ErrorCode.FENCED_MEMBER_EPOCH
-    assert (await beat(worker, "a", 1)).error_code == ErrorCode.FENCED_MEMBER_EPOCH
-    again = await beat(worker, "a", 1, topic_partitions=[Owned(topic_id=topic.id, partitions=[0])])
-    assert (again.error_code, again.member_epoch) == (0, 2)
-
-
-async def test_after_its_group_was_deleted_a_member_joins_again(worker: DirectWorker) -> None:
-    assert (await beat(worker, "a", 3)).error_code == ErrorCode.UNKNOWN_MEMBER_ID
-    assert (await beat(worker, "a", -1)).error_code == ErrorCode.UNKNOWN_MEMBER_ID
 
 
 @pytest.mark.parametrize(
@@ -259,13 +206,7 @@ async def test_a_member_id_that_librdkafka_would_misread_is_omitted(worker: Dire
 
 
 async def test_a_consumer_member_cannot_join_a_classic_group_without_migration(worker: DirectWorker) -> None:
-    from redbroker.broker.api.join_group import API as JOIN_GROUP
-
-    protocol = JOIN_GROUP.request.struct("protocols")(name="range", metadata=b"not a subscription")
-    await worker.send(
-        JOIN_GROUP, 3, group_id="g", session_timeout_ms=10_000, rebalance_timeout_ms=10_000, member_id="",
-        protocol_type="consumer", protocols=[protocol],
-    )  # fmt: skip
+    await Membership(worker, "g", metadata=b"not a subscription").join()
     assert (await join(worker, "a", "orders")).error_code == ErrorCode.GROUP_ID_NOT_FOUND
 
 

@@ -19,19 +19,14 @@ async def test_before_v4_the_response_contains_one_key(worker: DirectWorker, ver
 
 
 @pytest.mark.parametrize("version", range(4, 7))
-async def test_from_v4_on_the_response_contains_all_keys_in_order(workers: list[DirectWorker], version: int) -> None:
+async def test_from_v4_on_every_worker_returns_all_keys_in_order(workers: list[DirectWorker], version: int) -> None:
     keys = [f"group-{number}" for number in range(40)]
     response = await workers[0].send(API, version, key_type=0, coordinator_keys=keys)
+    assert response == await workers[1].send(API, version, key_type=0, coordinator_keys=keys)
     assert [each.key for each in response.coordinators] == keys
     live = {worker.node_id: worker for worker in workers[0].engine.workers.live()}
     assert {each.node_id for each in response.coordinators} == set(live)
     assert all(each.port == live[each.node_id].port for each in response.coordinators)
-
-
-async def test_every_worker_returns_the_same_coordinator(workers: list[DirectWorker]) -> None:
-    keys = [f"group-{number}" for number in range(40)]
-    first, second = [await each.send(API, 4, key_type=0, coordinator_keys=keys) for each in workers]
-    assert first == second
 
 
 async def test_transactional_ids_have_a_coordinator_too(worker: DirectWorker) -> None:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from redbroker.errors import ErrorCode
-from tests.support.memberships import Membership, joined
+from tests.support.memberships import joined
 from tests.support.worker import DirectWorker
 
 
@@ -49,11 +47,3 @@ async def test_a_static_member_that_was_replaced_is_fenced(workers: list[DirectW
     new = await joined(workers[1], instance="pod-1")
     assert await old.beat() == ErrorCode.FENCED_INSTANCE_ID
     assert await new.beat() == ErrorCode.NONE
-
-
-async def test_another_worker_also_returns_that_the_group_rebalances(workers: list[DirectWorker]) -> None:
-    settled = await joined(workers[0])
-    newcomer = asyncio.create_task(Membership(workers[1], "group").settle())
-    await settled.receives(ErrorCode.REBALANCE_IN_PROGRESS)
-    await asyncio.gather(settled.settle(), newcomer)
-    assert await settled.beat() == ErrorCode.NONE

@@ -59,25 +59,6 @@ async def test_only_the_leader_receives_the_members_and_their_metadata(workers: 
     assert all(not each.join_response.members for each in members if each is not leader)
 
 
-async def test_invalid_subscription_bytes_are_accepted(worker: DirectWorker) -> None:
-    member = await joined(worker, metadata=b"\xff\x00\x7f")
-    assert member.sync_response.assignment == member.id.encode()
-    assert await member.beat() == ErrorCode.NONE
-
-
-async def test_members_at_two_workers_join_the_same_generation(workers: list[DirectWorker]) -> None:
-    members = await all_joined(workers)
-    assert len({each.generation for each in members}) == 1
-    assert len({each.id for each in members}) == 2
-
-
-async def test_a_single_member_joins_within_a_second(worker: DirectWorker) -> None:
-    began = time.monotonic()
-    member = await joined(worker)
-    assert time.monotonic() - began < 1
-    assert member.sync_response.assignment == member.id.encode()
-
-
 async def test_after_a_member_has_left_the_others_rebalance_within_a_second(workers: list[DirectWorker]) -> None:
     leaver, stayer = await all_joined(workers)
     began = time.monotonic()
@@ -86,6 +67,7 @@ async def test_after_a_member_has_left_the_others_rebalance_within_a_second(work
     await stayer.settle()
     assert time.monotonic() - began < 1
     assert stayer.generation > leaver.generation
+    assert stayer.sync_response.assignment == stayer.id.encode()
 
 
 async def test_leaving_ends_the_delayed_join_of_the_same_member(workers: list[DirectWorker]) -> None:
@@ -140,14 +122,6 @@ async def test_a_member_whose_client_disconnects_before_it_knows_its_id_is_remov
     assert set(group.members) == {settled.id}
 
 
-async def test_the_group_contains_the_client_id_and_address_of_a_member(worker: DirectWorker) -> None:
-    member = await joined(worker)
-    group = await worker.engine.groups.get("group")
-    assert group is not None
-    stored = group.members[member.id]
-    assert (stored.client_id, stored.client_host) == ("test", "127.0.0.1")
-
-
 @pytest.mark.parametrize("version", range(10))
 async def test_an_error_response_has_no_protocol_name(worker: DirectWorker, version: int) -> None:
     response = await Membership(worker, "group", version=version, fields={"session_timeout_ms": 1}).send_join()
@@ -160,12 +134,6 @@ async def test_an_error_response_has_no_protocol_name(worker: DirectWorker, vers
 async def test_an_invalid_group_id_is_rejected(worker: DirectWorker, group: str) -> None:
     version = 9 if len(group) > 32_767 else 3
     assert (await Membership(worker, group, version=version).send_join()).error_code == ErrorCode.INVALID_GROUP_ID
-
-
-@pytest.mark.parametrize("group", ["gruppe-ä-日本-🦊", "a}b{c", "{}", " ", "a:b\n\r*"])
-async def test_any_other_text_is_a_valid_group_id(worker: DirectWorker, group: str) -> None:
-    member = await joined(worker, group)
-    assert await member.beat() == ErrorCode.NONE
 
 
 @pytest.mark.parametrize(

@@ -35,16 +35,12 @@ async def test_from_v3_on_each_member_has_its_own_error(workers: list[DirectWork
 
 async def test_an_operator_removes_a_static_member_by_its_instance_id(worker: DirectWorker) -> None:
     member = await joined(worker, instance="pod-1")
+    wrong = await worker.send(API, 3, group_id="group", members=[Leaver("unknown", "pod-1")])
+    assert wrong.members[0].error_code == ErrorCode.FENCED_INSTANCE_ID
+    assert await member.beat() == ErrorCode.NONE
     response = await worker.send(API, 3, group_id="group", members=[Leaver("", "pod-1")])
     assert [(each.group_instance_id, each.error_code) for each in response.members] == [("pod-1", 0)]
     assert await member.beat() == ErrorCode.UNKNOWN_MEMBER_ID
-
-
-async def test_a_static_member_is_not_removed_if_the_member_id_is_wrong(worker: DirectWorker) -> None:
-    member = await joined(worker, instance="pod-1")
-    response = await worker.send(API, 3, group_id="group", members=[Leaver("unknown", "pod-1")])
-    assert response.members[0].error_code == ErrorCode.FENCED_INSTANCE_ID
-    assert await member.beat() == ErrorCode.NONE
 
 
 @pytest.mark.parametrize("version", range(6))
@@ -71,8 +67,3 @@ async def test_an_operator_removes_members_of_the_consumer_protocol(worker: Dire
     group = await worker.engine.groups.get("group")
     assert group is not None
     assert (group.state, dict(group.members)) == ("Empty", {})
-
-
-async def test_members_of_an_unknown_group_are_unknown(worker: DirectWorker) -> None:
-    response = await worker.send(API, 5, group_id="unknown", members=[Leaver("unknown")])
-    assert response.members[0].error_code == ErrorCode.UNKNOWN_MEMBER_ID

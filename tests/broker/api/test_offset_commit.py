@@ -86,8 +86,11 @@ async def test_before_v9_an_unknown_group_returns_illegal_generation(worker: Dir
 async def test_a_static_member_that_was_replaced_cannot_commit(worker: DirectWorker) -> None:
     await worker.topic()
     old = await joined(worker, instance="pod-1")
-    await joined(worker, instance="pod-1")
+    new = await joined(worker, instance="pod-1")
     assert await commit(worker, **by(old, group_instance_id="pod-1")) == ErrorCode.FENCED_INSTANCE_ID
+    assert await commit(worker, **by(new, group_instance_id="pod-1")) == ErrorCode.NONE
+    new.generation -= 1
+    assert await commit(worker, **by(new, group_instance_id="pod-1")) == ErrorCode.ILLEGAL_GENERATION
 
 
 async def test_a_member_may_commit_while_the_others_join_but_not_before_it_has_synced(
@@ -100,6 +103,7 @@ async def test_a_member_may_commit_while_the_others_join_but_not_before_it_has_s
     assert await commit(workers[0], **by(stayer)) == ErrorCode.NONE
     await stayer.join()
     assert await commit(workers[0], **by(stayer)) == ErrorCode.REBALANCE_IN_PROGRESS
+    assert await commit(workers[0]) == ErrorCode.UNKNOWN_MEMBER_ID
     await stayer.sync()
     assert await commit(workers[0], **by(stayer)) == ErrorCode.NONE
 
@@ -131,10 +135,3 @@ async def test_too_much_metadata_is_rejected_and_null_is_stored_as_empty(worker:
     assert [each.error_code for each in response.topics[0].partitions] == [ErrorCode.OFFSET_METADATA_TOO_LARGE, 0]
     [fetched] = (await worker.send(offset_fetch.API, 7, group_id="group", topics=None)).topics
     assert [(each.partition_index, each.metadata) for each in fetched.partitions] == [(1, "")]
-
-
-async def test_members_can_commit_at_another_worker(workers: list[DirectWorker]) -> None:
-    await workers[0].topic()
-    member = await joined(workers[0])
-    await workers[1].engine.topics.reload()
-    assert await commit(workers[1], **by(member)) == ErrorCode.NONE

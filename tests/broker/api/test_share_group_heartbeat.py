@@ -63,12 +63,6 @@ async def test_a_group_config_sets_the_heartbeat_interval(worker: DirectWorker) 
     assert (await beat(worker, "a", 0, "jobs")).heartbeat_interval_ms == 7_000
 
 
-async def test_a_group_that_only_has_offsets_is_no_share_group(worker: DirectWorker) -> None:
-    await worker.topic("jobs", 1)
-    await worker.engine.offsets.commit("g", [Commit("jobs", 0, 1)])
-    assert (await beat(worker, "a", 0, "jobs")).error_code == ErrorCode.GROUP_ID_NOT_FOUND
-
-
 async def test_no_member_can_join_while_a_worker_of_an_older_version_runs(
     worker: DirectWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:

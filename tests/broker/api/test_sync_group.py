@@ -8,7 +8,7 @@ import pytest
 
 from redbroker.broker.api.sync_group import API
 from redbroker.errors import ErrorCode
-from tests.support.memberships import Membership, all_joined, joined
+from tests.support.memberships import Membership, joined
 from tests.support.signs import still_waits
 from tests.support.worker import DirectWorker
 
@@ -20,16 +20,6 @@ async def two_that_joined(workers: list[DirectWorker]) -> tuple[Membership, Memb
     await leader.receives(ErrorCode.REBALANCE_IN_PROGRESS)
     await asyncio.gather(leader.join(), joining)
     return leader, follower
-
-
-async def test_a_member_waits_for_the_assignment_of_a_leader_at_another_worker(workers: list[DirectWorker]) -> None:
-    leader, follower = await two_that_joined(workers)
-    waiting = asyncio.create_task(follower.sync())
-    assert await still_waits(waiting, follower.worker.engine.announcements)
-    await leader.sync()
-    response = await asyncio.wait_for(waiting, 1)
-    assert response.error_code == ErrorCode.NONE
-    assert response.assignment == follower.id.encode()
 
 
 @pytest.mark.parametrize("version", range(6))
@@ -44,7 +34,7 @@ async def test_a_member_can_request_its_assignment_again(workers: list[DirectWor
 async def test_a_rebalance_ends_the_wait(workers: list[DirectWorker]) -> None:
     leader, follower = await two_that_joined(workers)
     waiting = asyncio.create_task(follower.sync())
-    await asyncio.sleep(0.05)
+    assert await still_waits(waiting, follower.worker.engine.announcements)
     await leader.leave()
     assert (await asyncio.wait_for(waiting, 2)).error_code == ErrorCode.REBALANCE_IN_PROGRESS
 
@@ -52,20 +42,13 @@ async def test_a_rebalance_ends_the_wait(workers: list[DirectWorker]) -> None:
 async def test_a_draining_worker_ends_the_wait(workers: list[DirectWorker]) -> None:
     leader, follower = await two_that_joined(workers)
     waiting = asyncio.create_task(follower.sync())
-    await asyncio.sleep(0.05)
+    assert await still_waits(waiting, follower.worker.engine.announcements)
     follower.worker.broker.drain()
     assert (await asyncio.wait_for(waiting, 2)).error_code == ErrorCode.NOT_COORDINATOR
     follower.worker = leader.worker
     again = asyncio.create_task(follower.sync())
     await leader.sync()
     assert (await asyncio.wait_for(again, 2)).assignment == follower.id.encode()
-
-
-async def test_a_member_that_the_leader_omits_gets_an_empty_assignment(workers: list[DirectWorker]) -> None:
-    leader, follower = await two_that_joined(workers)
-    leader.join_response.members = []
-    await leader.sync()
-    assert (await follower.sync()).assignment == b""
 
 
 @pytest.mark.parametrize(
@@ -85,10 +68,3 @@ async def test_a_request_of_an_unknown_or_old_member_is_rejected(
     member = await joined(worker)
     given = {"group_id": "group", "generation_id": member.generation, "member_id": member.id, **fields}
     assert (await worker.send(API, 5, **given)).error_code == error
-
-
-async def test_in_a_new_generation_all_members_get_a_new_assignment(workers: list[DirectWorker]) -> None:
-    members = await all_joined(workers)
-    await members[0].leave()
-    await members[1].settle()
-    assert members[1].sync_response.assignment == members[1].id.encode()

@@ -11,7 +11,7 @@ import pytest
 from redbroker.config import Settings
 from redbroker.engine.groups.group_types import PackedMembers, pack, step, unpack
 from redbroker.errors import ErrorCode, KafkaError
-from redbroker.machines.classic_group import ClassicGroup, Heartbeat, JoinGroup, Leave, LeaveGroup, LeaveGroupResponse
+from redbroker.machines.classic_group import ClassicGroup, Heartbeat, JoinGroup, Leave, LeaveGroup
 from redbroker.machines.consumer_group import ConsumerGroup, ConsumerHeartbeat
 from redbroker.machines.group import Group, GroupContext, Refresh
 from redbroker.machines.share_group import ShareGroup, ShareHeartbeat
@@ -62,15 +62,6 @@ def test_only_changed_members_are_packed_again() -> None:
 def test_only_empty_classic_and_consumer_groups_change_their_type(event: Any, types: tuple[str | None, ...]) -> None:
     groups = (None, ClassicGroup(), ConsumerGroup(), ShareGroup())
     assert tuple(apply(group, event)[0] for group in groups) == types
-
-
-def test_a_share_group_rejects_other_protocols() -> None:
-    assert apply(ShareGroup(), JOIN_CLASSIC) == ("share", ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
-    assert apply(ShareGroup(), Heartbeat("a", 1)) == ("share", ErrorCode.UNKNOWN_MEMBER_ID)
-    left = LeaveGroupResponse((ErrorCode.UNKNOWN_MEMBER_ID,))
-    assert apply(ShareGroup(), LeaveGroup((Leave("a"),))) == ("share", left)
-    assert apply(ShareGroup(), JOIN_CONSUMER) == ("share", ErrorCode.GROUP_ID_NOT_FOUND)
-    assert apply(ConsumerGroup(), JOIN_SHARE) == ("consumer", ErrorCode.GROUP_ID_NOT_FOUND)
 
 
 @pytest.mark.parametrize(

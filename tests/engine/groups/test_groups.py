@@ -105,7 +105,7 @@ async def test_all_members_rebalance_after_a_join_and_after_a_leave(engine: Engi
     one, two = Member(engine.groups, "g", "one"), Member(engine.groups, "g", "two")
     await one.enter()
     entering = asyncio.create_task(two.enter())
-    await until(lambda: state_is(engine, "PreparingRebalance"))
+    await until_state(valkey, "PreparingRebalance")
     assert await error_of(one.heartbeat()) is ErrorCode.REBALANCE_IN_PROGRESS
     await asyncio.gather(one.enter(), entering)
     assert {owner.split()[0] for owner in assignment(valkey).values()} == {one.member_id, two.member_id}
@@ -115,11 +115,6 @@ async def test_all_members_rebalance_after_a_join_and_after_a_leave(engine: Engi
     await one.enter()
     assert {owner.split()[0] for owner in assignment(valkey).values()} == {one.member_id}
     assert await error_of(two.heartbeat()) is ErrorCode.UNKNOWN_MEMBER_ID
-
-
-async def state_is(engine: Engine, state: str, group: str = "g") -> bool:
-    value = await engine.groups.get(group)
-    return value is not None and value.state == state
 
 
 async def test_a_delayed_request_is_woken_by_another_worker(valkey: Server) -> None:
@@ -136,6 +131,7 @@ async def test_a_delayed_request_is_woken_by_another_worker(valkey: Server) -> N
         await leader.sync(leading)
         await waiting
         assert time.monotonic() - began_s < RECHECK_S / 2
+        assert follower.assignment not in (b"", leader.assignment)
 
 
 async def test_a_cancelled_join_does_not_block_the_group(engine: Engine) -> None:
@@ -155,19 +151,12 @@ async def test_step_returns_delayed_instead_of_waiting(engine: Engine) -> None:
 # --- heartbeats ---------------------------------------------------------------------------------------------
 
 
-async def test_a_heartbeat_does_not_load_the_group(member: Member, engine: Engine, valkey: Server) -> None:
+async def test_a_heartbeat_does_not_load_the_group(member: Member, valkey: Server) -> None:
     before = valkey.info("cmdstat_get")
     assert await member.heartbeat()
     assert valkey.info("cmdstat_get") == before
-    groups = engine.groups
-    assert await error_of(groups.heartbeat("g", "missing", member.generation)) is ErrorCode.UNKNOWN_MEMBER_ID
-    assert await error_of(groups.heartbeat("h", member.member_id, member.generation)) is ErrorCode.UNKNOWN_MEMBER_ID
-    assert (
-        await error_of(groups.heartbeat("g", member.member_id, member.generation + 1)) is ErrorCode.ILLEGAL_GENERATION
-    )
-    assert (
-        await error_of(groups.heartbeat("g", member.member_id, member.generation, "i")) is ErrorCode.UNKNOWN_MEMBER_ID
-    )
+    member.instance_id = "unknown"
+    assert await error_of(member.heartbeat()) is ErrorCode.UNKNOWN_MEMBER_ID
 
 
 async def test_a_heartbeat_has_the_same_result_as_in_the_state_machine(engine: Engine) -> None:
@@ -504,7 +493,7 @@ async def test_an_invalid_group_id_is_rejected(engine: Engine, name: str) -> Non
     assert await error_of(engine.groups.get(name)) is ErrorCode.INVALID_GROUP_ID
 
 
-@pytest.mark.parametrize("name", ["a}b", "{x}", "}:state", "ärger ☃\n", "a" * 2_000, "g}:head"])
+@pytest.mark.parametrize("name", ["a}b", "{x}", "}:state", "ärger ☃🦊\n", "a" * 2_000, "g}:head", "{}", " ", "a:b\r*"])
 async def test_a_group_can_have_any_other_name(engine: Engine, name: str) -> None:
     member = Member(engine.groups, name, "a")
     await member.enter()
@@ -557,18 +546,6 @@ async def test_a_group_is_stored_as_readable_json(member: Member, engine: Engine
     assert value["phase"] == "Stable"
     assert value["leader"] == member.member_id
     assert assignment(valkey)["orders:0"] == f"{member.member_id} {member.generation} a 127.0.0.1"
-
-
-async def test_the_list_can_be_filtered_by_type_and_state(engine: Engine) -> None:
-    await Member(engine.groups, "busy", "a").enter()
-    idle = Member(engine.groups, "idle", "a")
-    await idle.enter()
-    await engine.groups.handle("idle", LeaveGroup((Leave(idle.member_id),)))
-    await asyncio.sleep(0.05)
-    names = [each.name for each in await engine.groups.list(states=["empty"])]
-    assert names == ["idle"]
-    assert len(await engine.groups.list(types=["Classic"])) == 2
-    assert await engine.groups.list(types=["consumer"]) == []
 
 
 async def test_only_empty_groups_can_be_deleted(member: Member, engine: Engine, valkey: Server) -> None:

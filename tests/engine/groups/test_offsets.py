@@ -1,4 +1,4 @@
-"""Committed offsets on real Redis servers."""
+"""Committed offsets on real Redis servers. The tests of OffsetCommit show which members may commit."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.groups.maintenance import Maintenance
 from redbroker.engine.groups.offsets import NO_COMMIT, Commit, Committed
@@ -75,16 +74,6 @@ async def test_a_request_can_have_a_thousand_partitions(engine: Engine) -> None:
     assert {each.offset for each in found.values()} == {5}
 
 
-async def test_too_much_metadata_is_rejected_for_its_partition_only(engine: Engine) -> None:
-    most = Settings().offset_metadata_characters_max
-    commits = [Commit("orders", 0, 1, metadata="x" * (most + 1)), Commit("orders", 1, 2, metadata="x" * most)]
-    first, second = await engine.offsets.commit("g", commits)
-    assert first is not None
-    assert first.code is ErrorCode.OFFSET_METADATA_TOO_LARGE
-    assert second is None
-    assert [each.offset for each in (await engine.offsets.fetch("g")).values()] == [2]
-
-
 @pytest.mark.parametrize(
     ("text", "fits"), [("é" * 4_096, True), ("数" * 4_097, False), ("🦀" * 2_048, True), ("🦀" * 2_049, False)]
 )
@@ -147,59 +136,6 @@ async def test_commits_reach_the_replicas_of_a_cluster(cluster: Any) -> None:
         assert [each[ORDERS].offset for each in found] == [1] * 9
 
 
-# --- which commits are accepted --------------------------------------------------------------------------------
-
-
-async def test_a_commit_needs_the_current_generation(engine: Engine) -> None:
-    member = Member(engine.groups, "g", "a", instance_id="i")
-    await member.enter()
-    commits, commit = [Commit("orders", 0, 1)], engine.offsets.commit
-    assert await commit("g", commits, **of(member)) == [None]
-    assert await error_of(commit("g", commits, member_id="x", epoch=member.generation)) is ErrorCode.UNKNOWN_MEMBER_ID
-    assert await error_of(commit("g", commits, **(of(member) | {"epoch": 1}))) is ErrorCode.ILLEGAL_GENERATION
-    assert await error_of(commit("g", commits, **(of(member) | {"member_id": "x"}))) is ErrorCode.FENCED_INSTANCE_ID
-    assert await error_of(commit("g", commits, **(of(member) | {"instance_id": "j"}))) is ErrorCode.UNKNOWN_MEMBER_ID
-    assert await error_of(commit("g", commits)) is ErrorCode.UNKNOWN_MEMBER_ID
-    assert await error_of(commit("", commits)) is ErrorCode.INVALID_GROUP_ID
-
-
-async def test_an_unknown_group_rejects_commits_of_members_only(engine: Engine) -> None:
-    commits, commit = [Commit("orders", 0, 1)], engine.offsets.commit
-    assert await error_of(commit("g", commits, member_id="a", epoch=1, version=9)) is ErrorCode.GROUP_ID_NOT_FOUND
-    assert await error_of(commit("g", commits, member_id="a", epoch=1, version=8)) is ErrorCode.ILLEGAL_GENERATION
-    assert await commit("g", commits) == [None]
-    [listed] = await engine.groups.list()
-    assert listed[:] == ("g", "classic", "", "Empty")
-    [described] = await engine.groups.describe(["g"])
-    assert described is not None
-    assert described.state == "Empty"
-
-
-async def test_a_commit_before_the_assignment_is_rejected(engine: Engine) -> None:
-    member = Member(engine.groups, "g", "a")
-    joined = await member.join()
-    commits, commit = [Commit("orders", 0, 1)], engine.offsets.commit
-    assert await error_of(commit("g", commits, **of(member))) is ErrorCode.REBALANCE_IN_PROGRESS
-    assert await error_of(commit("g", commits)) is ErrorCode.UNKNOWN_MEMBER_ID
-    await member.sync(joined)
-    assert await commit("g", commits, **of(member)) == [None]
-
-
-async def test_members_can_commit_while_a_rebalance_waits_for_others(engine: Engine) -> None:
-    one, two = Member(engine.groups, "g", "one"), Member(engine.groups, "g", "two")
-    await one.enter()
-    entering = asyncio.create_task(two.enter())
-
-    async def preparing() -> bool:
-        group = await engine.groups.get("g")
-        return group is not None and group.state == "PreparingRebalance"
-
-    await until(preparing)
-    assert await engine.offsets.commit("g", [Commit("orders", 0, 1)], **of(one)) == [None]
-    await one.enter()
-    await entering
-
-
 async def test_a_commit_renews_the_session(engine: Engine) -> None:
     member = Member(engine.groups, "g", "a", session_timeout_ms=300)
     await member.enter()
@@ -207,13 +143,6 @@ async def test_a_commit_renews_the_session(engine: Engine) -> None:
         await asyncio.sleep(0.1)
         await engine.offsets.commit("g", [Commit("orders", 0, 1)], **of(member))
     assert await member.heartbeat()
-
-
-async def test_admin_clients_can_commit_for_a_group_without_members(member: Member, engine: Engine) -> None:
-    await engine.groups.handle("g", LeaveGroup((Leave(member.member_id),)))
-    assert await engine.offsets.commit("g", [Commit("orders", 0, 9)]) == [None]
-    commit = engine.offsets.commit("g", [Commit("orders", 0, 1)], **of(member))
-    assert await error_of(commit) is ErrorCode.UNKNOWN_MEMBER_ID
 
 
 # --- deletion --------------------------------------------------------------------------------------------------
