@@ -10,7 +10,6 @@ import pytest
 from redbroker.broker.api import describe_producers
 from redbroker.errors import ErrorCode
 from tests.broker.api.calls import put
-from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker, a_batch, only
 
 API = describe_producers.API
@@ -32,16 +31,6 @@ async def test_idempotent_producers_are_described_and_others_are_not(worker: Dir
     assert (producer.producer_id, producer.producer_epoch, producer.last_sequence) == (2**40, 3, 3)
     assert abs(producer.last_timestamp - time.time() * 1000) < 60_000
     assert producer.current_txn_start_offset == -1
-
-
-async def test_the_start_of_an_open_transaction_is_described(worker: DirectWorker) -> None:
-    topic, producer = await worker.topic("orders", 1), TransactionalProducer(worker.engine)
-    await put(worker, a_batch(b"a", b"b"))
-    await producer.begin()
-    await producer.write(topic)
-    assert (await ask(worker, "orders", 0))[0].active_producers[0].current_txn_start_offset == 2
-    await producer.end()
-    assert (await ask(worker, "orders", 0))[0].active_producers[0].current_txn_start_offset == -1
 
 
 async def test_the_limit_of_a_response_is_divided_among_its_partitions(

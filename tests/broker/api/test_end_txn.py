@@ -1,4 +1,4 @@
-"""The APIs of transactions together: what a producer and consumers see."""
+"""EndTxn: who waits for the markers. `tests/clients/transactions` has the other answers, as Kafka gives them."""
 
 from __future__ import annotations
 
@@ -8,10 +8,8 @@ from typing import Any
 import pytest
 
 from redbroker.broker.api import add_partitions_to_txn, end_txn, fetch, init_producer_id, produce
-from redbroker.errors import ErrorCode
-from redbroker.wire.records import iter_records, read_header
 from tests.support.signs import still_waits
-from tests.support.worker import DirectWorker, a_batch, only
+from tests.support.worker import DirectWorker, a_batch, only, records_of
 
 ProduceTopic = produce.API.request.struct("topic_data")
 ProducePart = produce.API.request.struct("topic_data.partition_data")
@@ -62,30 +60,16 @@ class Writer:
         return int(response.error_code)
 
 
-async def read(worker: DirectWorker, offset: int = 0, isolation: int = 1, wait_ms: int = 0) -> Any:
-    part = FetchPart(0, fetch_offset=offset, partition_max_bytes=1 << 20)
+async def read(worker: DirectWorker, wait_ms: int = 0) -> list[bytes | None]:
+    """Return the values that a consumer with read_committed receives. No transaction may be aborted."""
+    part = FetchPart(0, fetch_offset=0, partition_max_bytes=1 << 20)
     response = await worker.send(
         fetch.API, 12, replica_id=-1, max_wait_ms=wait_ms, min_bytes=int(wait_ms > 0), max_bytes=1 << 20,
-        isolation_level=isolation, session_id=0, session_epoch=-1,
-        topics=[FetchTopic(topic="orders", partitions=[part])],
+        isolation_level=1, session_id=0, session_epoch=-1, topics=[FetchTopic(topic="orders", partitions=[part])],
     )  # fmt: skip
-    [result] = only(response, "responses").partitions
-    return result
-
-
-def values(result: Any) -> list[bytes]:
-    """The records that a consumer with read_committed returns: it skips markers and aborted transactions."""
-    found, data = [], bytes(result.records)
-    aborted = {each.producer_id: each.first_offset for each in result.aborted_transactions or ()}
-    while data:
-        header = read_header(data)
-        skipped = header.transactional and aborted.get(header.producer_id, 1 << 60) <= header.base_offset
-        if header.control and skipped:
-            del aborted[header.producer_id]
-        elif not (header.control or skipped):
-            found += [each.value for each in iter_records(data[: header.nbytes])]
-        data = data[header.nbytes :]
-    return found
+    result = only(response, "responses", "partitions")
+    assert not result.aborted_transactions
+    return [each.value for each in records_of(result) if each.key == b"k"]  # markers have other keys
 
 
 @pytest.mark.parametrize("versions", [OLD, NEW], ids=["first protocol", "second protocol"])
@@ -111,7 +95,7 @@ async def test_a_commit_of_many_partitions_does_not_wait_for_the_markers_but_con
     assert await still_waits(reading, worker.engine.announcements), "the consumer waits for the marker"
     assert not writing.done(), "so does the next transaction"
     may_write.set()
-    assert values(await asyncio.wait_for(reading, 5)) == [b"tea"]
+    assert await asyncio.wait_for(reading, 5) == [b"tea"]
     assert await asyncio.wait_for(writing, 5) == 0
     monkeypatch.setattr(end_txn, "AWAITED_MAX", 1)
     may_write.clear()
@@ -120,28 +104,4 @@ async def test_a_commit_of_many_partitions_does_not_wait_for_the_markers_but_con
     assert not ending.done(), "a commit of few partitions waits"
     may_write.set()
     assert await asyncio.wait_for(ending, 5) == 0
-    assert values(await read(worker)) == [b"tea", b"coffee"]
-
-
-@pytest.mark.parametrize("versions", [OLD, NEW], ids=["first protocol", "second protocol"])
-async def test_consumers_see_transactions_that_are_committed(
-    worker: DirectWorker, versions: tuple[int, int | None, int]
-) -> None:
-    await worker.topic()
-    writer = Writer(worker, versions)
-    await writer.begin()
-    assert await writer.write(b"tea") == 0
-    result = await read(worker)
-    assert (values(result), result.last_stable_offset, result.high_watermark) == ([], 0, 1)
-    assert values(await read(worker, isolation=0)) == [b"tea"]
-    assert await writer.end(commit=True) == 0
-    result = await read(worker)
-    assert (values(result), result.last_stable_offset, result.high_watermark) == ([b"tea"], 2, 2)
-    assert await writer.write(b"coffee") == 0
-    assert await writer.end(commit=False) == 0
-    assert await writer.write(b"milk", b"sugar") == 0
-    assert await writer.end(commit=True) == 0
-    result = await read(worker)
-    assert values(result) == [b"tea", b"milk", b"sugar"]
-    assert [each.first_offset for each in result.aborted_transactions] == [2]
-    assert await writer.end(commit=False) == (0 if versions is NEW else ErrorCode.INVALID_TXN_STATE)
+    assert await read(worker) == [b"tea", b"coffee"]

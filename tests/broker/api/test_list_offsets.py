@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from redbroker.broker.api import produce
 from redbroker.broker.api.list_offsets import API
 from redbroker.errors import ErrorCode
+from tests.broker.api.calls import put
 from tests.support.servers import Server
 from tests.support.tiered import TIERED, copy, tiered_engine
 from tests.support.tiered import put as put_many
@@ -27,15 +27,6 @@ async def ask(
     return only(response, "topics", "partitions")
 
 
-async def put(worker: DirectWorker, batch: bytes) -> None:
-    data = produce.API.request.struct("topic_data")
-    part = produce.API.request.struct("topic_data.partition_data")
-    response = await worker.send(
-        produce.API, 9, acks=1, timeout_ms=1000, topic_data=[data("orders", partition_data=[part(0, batch)])]
-    )
-    assert only(response, "responses", "partition_responses").error_code == ErrorCode.NONE
-
-
 @pytest.mark.parametrize("version", range(API.low, API.high + 1))
 async def test_latest_is_the_offset_after_the_last_record(worker: DirectWorker, version: int) -> None:
     await worker.topic()
@@ -44,14 +35,6 @@ async def test_latest_is_the_offset_after_the_last_record(worker: DirectWorker, 
     response = await ask(worker, version, -1)
     assert (response.error_code, response.offset, response.timestamp) == (ErrorCode.NONE, 4, -1)
     assert (response.leader_epoch > 0) == (version >= 4)
-
-
-async def test_latest_under_read_committed_is_the_last_stable_offset(worker: DirectWorker) -> None:
-    await worker.topic()
-    await put(worker, a_batch(b"a", b"b"))
-    wanted = Topic("orders", [Partition(partition_index=0, timestamp=-1)])
-    response = await worker.send(API, 7, isolation_level=1, topics=[wanted])
-    assert only(response, "topics", "partitions").offset == 2
 
 
 @pytest.mark.parametrize(("timestamp", "version"), [(-2, 1), (-4, 8)])

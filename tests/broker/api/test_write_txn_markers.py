@@ -11,15 +11,13 @@ from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker
 
 API = write_txn_markers.API
-
-
 UNKNOWN = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
 async def ask(worker: DirectWorker, producer_id: int, epoch: int, *partitions: int) -> list[int]:
+    """Abort in some partitions, and in an unknown topic. Return the errors."""
     marker, topic = API.request.struct("markers"), API.request.struct("markers.topics")
     topics = [topic("orders", list(partitions)), topic("nothing", [0])]
-    """Abort in some partitions, and in an unknown topic. Return the errors."""
     response = await worker.send(API, 1, markers=[marker(producer_id, epoch, transaction_result=False, topics=topics)])
     return list(error_codes(response))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
@@ -43,15 +42,6 @@ async def test_offsets_are_pending_until_the_transaction_ends(producer: Transact
         assert (await engine.offsets.fetch("g", [other], stable=True))[other].offset == -1
         await producer.end(commit=commit)
         assert await offset(engine, stable=True) == after
-
-
-async def test_a_later_plain_commit_wins(producer: TransactionalProducer) -> None:
-    """As in Kafka, where the later one in the log counts."""
-    await producer.commit_offset("g", Commit("orders", 0, 5))
-    await asyncio.sleep(0.002)  # commit times are in ms
-    assert await producer.engine.offsets.commit("g", [Commit("orders", 0, 3)]) == [None]
-    await producer.end()
-    assert await offset(producer.engine, stable=True) == 3
 
 
 async def test_two_producers_can_commit_to_one_group(producer: TransactionalProducer) -> None:
