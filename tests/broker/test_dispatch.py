@@ -52,24 +52,16 @@ async def test_a_request_may_have_no_response(server: Server) -> None:
 async def test_a_kafka_error_returns_the_error_response_of_the_api_and_is_logged_once(
     server: Server, stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """Otherwise, a client could fill the log with failed requests."""
     stage.raises = KafkaError(ErrorCode.POLICY_VIOLATION, "Not here.")
     with caplog.at_level(logging.INFO, "redbroker"):
-        assert await ask(server, request(BROKEN_KEY, 5)) == struct.pack(">iiq", 12, 5, 44)
+        for number in range(5, 55):
+            assert await ask(server, request(BROKEN_KEY, number)) == struct.pack(">iiq", 12, number, 44)
     [line] = caplog.messages
     assert "Broken v0" in line
     assert "correlation_id=5" in line
     assert "client_id='test'" in line
     assert "Not here." in line
-
-
-async def test_a_client_cannot_fill_the_log_with_failed_requests(
-    server: Server, stage: Stage, caplog: pytest.LogCaptureFixture
-) -> None:
-    stage.raises = KafkaError(ErrorCode.POLICY_VIOLATION, "Not here.")
-    with caplog.at_level(logging.INFO, "redbroker"):
-        for number in range(50):
-            await ask(server, request(BROKEN_KEY, number))
-    assert len(caplog.messages) == 1
 
 
 async def test_another_exception_is_an_unknown_server_error_and_is_logged_once(

@@ -26,7 +26,8 @@ async def create(worker: DirectWorker, *topics: Any, version: int = 7, validate_
 
 
 async def test_the_response_contains_partitions_copies_configs_and_id(worker: DirectWorker) -> None:
-    wanted = new("orders", 3, 1, configs=[CONFIG("retention.ms", "1000")])
+    """The replication factor 3 is accepted, and the response contains the real one."""
+    wanted = new("orders", 3, 3, configs=[CONFIG("retention.ms", "1000")])
     (made,) = await create(worker, wanted)
     topic = worker.engine.topics.get("orders")
     assert topic is not None and codes([made]) == ["NONE"]
@@ -93,11 +94,6 @@ async def test_validate_only_checks_everything_and_creates_nothing(worker: Direc
     assert codes(results) == ["NONE", "INVALID_PARTITIONS"]
     assert results[0].num_partitions == 2 and results[0].configs
     assert not worker.engine.topics.all()
-
-
-async def test_replication_factor_3_is_accepted_and_the_response_contains_the_real_one(worker: DirectWorker) -> None:
-    (made,) = await create(worker, new("orders", 1, 3))
-    assert (made.error_code, made.replication_factor) == (0, 1)
 
 
 async def test_a_manual_assignment_sets_the_number_of_partitions(worker: DirectWorker) -> None:

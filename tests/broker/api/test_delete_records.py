@@ -33,6 +33,7 @@ async def test_records_before_the_offset_are_deleted(worker: DirectWorker, versi
     topic = await worker.topic("orders")
     await fill(worker, topic)
     assert await cut(worker, "orders", (0, 4), version=version) == [(4, "NONE")]
+    assert await cut(worker, "orders", (0, 2), version=version) == [(4, "NONE")], "the start never decreases"
     (bounds,) = await worker.engine.log.bounds([(topic, 0)])
     assert (bounds.log_start_offset, bounds.high_watermark) == (4, 10)  # type: ignore[union-attr]
 
@@ -44,12 +45,6 @@ async def test_minus_one_deletes_all_records_and_later_ones_are_kept(worker: Dir
     await fill(worker, topic, 1)
     (bounds,) = await worker.engine.log.bounds([(topic, 0)])
     assert (bounds.log_start_offset, bounds.high_watermark) == (10, 11)  # type: ignore[union-attr]
-
-
-async def test_the_log_start_offset_never_decreases(worker: DirectWorker) -> None:
-    await fill(worker, await worker.topic("orders"))
-    assert await cut(worker, "orders", (0, 6)) == [(6, "NONE")]
-    assert await cut(worker, "orders", (0, 2)) == [(6, "NONE")]
 
 
 async def test_offsets_beyond_the_log_and_below_minus_one_are_out_of_range(worker: DirectWorker) -> None:

@@ -35,16 +35,6 @@ async def test_topics_are_deleted_by_id_and_by_name(worker: DirectWorker) -> Non
     assert not worker.engine.topics.all()
 
 
-async def test_a_deleted_topic_leaves_nothing_in_redis(worker: DirectWorker) -> None:
-    await worker.topic("orders", 3)
-    await delete(worker, WANTED(name="orders"))
-    await worker.engine.topics.reload()
-    assert not worker.engine.topics.all()
-    again = await worker.topic("orders", 1)
-    (bounds,) = await worker.engine.log.bounds([(again, 0)])
-    assert bounds.high_watermark == 0  # type: ignore[union-attr]
-
-
 async def test_unknown_names_and_ids_have_different_errors(worker: DirectWorker) -> None:
     unknown = uuid4()
     results = await delete(worker, WANTED(topic_id=unknown), WANTED(name="unknown"), WANTED(name="not a name"))

@@ -81,22 +81,20 @@ async def test_errors_that_consumers_do_not_expect_are_replaced(
 
 @pytest.mark.parametrize("version", VERSIONS)
 async def test_every_version_returns_the_produced_records(worker: DirectWorker, version: int) -> None:
+    """Also with zstd: clients such as aiokafka 0.12 and rskafka read it, but send versions before v10."""
     topic = await worker.topic()
-    await put(worker, a_batch(b"a", b"b"))
+    await put(worker, a_batch(b"a"))
+    await put(worker, a_batch(b"b", codec="zstd"))
     await put(worker, a_batch(b"c", None, codec="gzip"))
     response = await fetch(worker, part(), version=version)
+    assert response.session_id == 0
     assert only(response, "responses").topic == ("orders" if version < 13 else "")
     assert only(response, "responses").topic_id == (NULL_UUID if version < 13 else topic.id)
     fetched = only(response, "responses", "partitions")
     assert (fetched.error_code, fetched.high_watermark, fetched.last_stable_offset) == (ErrorCode.NONE, 4, 4)
     assert fetched.log_start_offset == (0 if version >= 5 else -1)
     assert fetched.preferred_read_replica == -1
-    assert [(record.offset, record.value) for record in records_of(fetched)] == [
-        (0, b"a"),
-        (1, b"b"),
-        (2, b"c"),
-        (3, None),
-    ]
+    assert [(record.offset, record.value) for record in records_of(fetched)] == [*enumerate([b"a", b"b", b"c", None])]
     assert read_header(fetched.records).partition_leader_epoch > 0
 
 
@@ -117,20 +115,14 @@ async def test_a_large_batch_is_returned_whole(worker: DirectWorker) -> None:
     assert [record.value for record in records_of(fetched)] == values
 
 
-async def test_the_records_of_an_empty_partition_are_empty_and_not_null(worker: DirectWorker) -> None:
-    await worker.topic()
-    fetched = await fetch_one(worker)
-    assert (fetched.error_code, fetched.high_watermark) == (ErrorCode.NONE, 0)
-    assert fetched.records is not None
-    assert len(fetched.records) == 0
-
-
 @pytest.mark.parametrize(("isolation_level", "aborted"), [(0, None), (1, [])])
-async def test_the_aborted_list_is_null_for_read_uncommitted_and_empty_for_read_committed(
+async def test_of_an_empty_partition_only_the_aborted_list_of_read_uncommitted_is_null(
     worker: DirectWorker, isolation_level: int, aborted: list[Any] | None
 ) -> None:
     await worker.topic()
-    assert (await fetch_one(worker, isolation_level=isolation_level)).aborted_transactions == aborted
+    fetched = await fetch_one(worker, isolation_level=isolation_level)
+    assert (fetched.error_code, fetched.high_watermark) == (ErrorCode.NONE, 0)
+    assert (fetched.records, fetched.aborted_transactions) == (b"", aborted)
 
 
 async def test_tagged_fields_with_default_values_are_omitted(worker: DirectWorker) -> None:
@@ -425,18 +417,10 @@ async def test_records_that_compaction_has_deleted_are_not_counted(worker: Direc
     assert worker.broker.metrics.topic("orders").records_out == 4
 
 
-@pytest.mark.parametrize("version", VERSIONS)
-async def test_every_version_returns_zstd(worker: DirectWorker, version: int) -> None:
-    """Clients such as aiokafka 0.12 and rskafka read zstd, but send versions before v10."""
-    await worker.topic()
-    await put(worker, a_batch(b"a", codec="zstd"))
-    assert [record.value for record in records_of(await fetch_one(worker, version=version))] == [b"a"]
-
-
 # --- sessions -------------------------------------------------------------------------------------------------
 
 
-async def test_an_incremental_fetch_returns_only_changes(worker: DirectWorker) -> None:
+async def test_an_incremental_fetch_returns_only_changes_and_no_forgotten_partition(worker: DirectWorker) -> None:
     await worker.topic(partitions=3)
     full = await fetch(worker, *[part(index) for index in range(3)], session_epoch=0)
     assert full.session_id > 0
@@ -447,18 +431,10 @@ async def test_an_incremental_fetch_returns_only_changes(worker: DirectWorker) -
     news = await worker.send(API, 12, max_wait_ms=0, min_bytes=1, session_id=full.session_id, session_epoch=2)
     fetched = only(news, "responses", "partitions")
     assert (fetched.partition_index, len(records_of(fetched))) == (1, 1)
-
-
-async def test_a_forgotten_partition_is_not_returned_any_more(worker: DirectWorker) -> None:
-    await worker.topic(partitions=2)
-    full = await fetch(worker, part(0), part(1), session_epoch=0)
-    await put(worker, a_batch(), 0)
-    await put(worker, a_batch(), 1)
-    response = await worker.send(
-        API, 12, max_wait_ms=0, min_bytes=1, session_id=full.session_id, session_epoch=1,
-        forgotten_topics_data=[Forgotten("orders", partitions=[0])],
-    )  # fmt: skip
-    assert only(response, "responses", "partitions").partition_index == 1
+    await put(worker, a_batch(), 2)
+    forget = {"forgotten_topics_data": [Forgotten("orders", partitions=[1])]}
+    news = await worker.send(API, 12, max_wait_ms=0, min_bytes=1, session_id=full.session_id, session_epoch=3, **forget)
+    assert only(news, "responses", "partitions").partition_index == 2
 
 
 async def test_the_response_for_an_invalid_session_is_only_an_error(worker: DirectWorker) -> None:
@@ -469,11 +445,6 @@ async def test_the_response_for_an_invalid_session_is_only_an_error(worker: Dire
     full = await fetch(worker, part(), session_epoch=0)
     wrong = await fetch(worker, part(), session_id=full.session_id, session_epoch=3)
     assert (wrong.error_code, wrong.responses) == (ErrorCode.INVALID_FETCH_SESSION_EPOCH, [])
-
-
-async def test_without_a_session_the_session_id_is_0(worker: DirectWorker) -> None:
-    await worker.topic()
-    assert (await fetch(worker, part(), session_epoch=-1)).session_id == 0
 
 
 async def test_a_session_keeps_the_old_id_of_a_topic_that_was_created_again(worker: DirectWorker) -> None:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 import uuid
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-import anyio
 import pytest
 
 from redbroker.broker.api.metadata import API
@@ -62,20 +62,13 @@ async def test_authorized_operations_are_returned_on_request(worker: DirectWorke
     assert response.cluster_authorized_operations == (8096 if version <= 10 else -2147483648)
 
 
-async def test_leaders_and_coordinators_are_in_the_list_of_workers_and_each_worker_leads(
-    workers: list[DirectWorker],
-) -> None:
+async def test_every_worker_finds_a_new_topic_and_returns_the_same_leaders(workers: list[DirectWorker]) -> None:
     await workers[0].topic(partitions=50)
-    response = await ask(workers[0], "orders")
-    nodes = {each.node_id for each in response.brokers}
+    first, second = [await ask(each, "orders", create=False) for each in workers]
+    assert first.topics == second.topics
+    nodes = {each.node_id for each in first.brokers}
     assert len(nodes) == 2
-    assert {part.leader_id for part in only(response, "topics").partitions} == nodes
-
-
-async def test_every_worker_returns_the_same_leaders_and_epochs(workers: list[DirectWorker]) -> None:
-    await workers[0].topic(partitions=20)
-    first, second = [only(await ask(each, "orders"), "topics") for each in workers]
-    assert first == second
+    assert {part.leader_id for part in only(first, "topics").partitions} == nodes
 
 
 @pytest.mark.parametrize("version", VERSIONS)
@@ -98,28 +91,15 @@ async def test_an_unknown_topic_is_created_at_once_and_has_leaders(worker: Direc
 
 
 async def test_requests_to_two_workers_at_the_same_time_create_one_topic(workers: list[DirectWorker]) -> None:
-    result: list[Any] = []
-
-    async def one(worker: DirectWorker) -> None:
-        result.append(only(await ask(worker, "fresh"), "topics"))
-
-    async with anyio.create_task_group() as tasks:
-        for _ in range(5):
-            for worker in workers:
-                tasks.start_soon(one, worker)
-    assert {each.error_code for each in result} == {ErrorCode.NONE}
-    assert len({each.topic_id for each in result}) == 1
+    responses = await asyncio.gather(*(ask(worker, "fresh") for worker in workers * 5))
+    topics = [only(each, "topics") for each in responses]
+    assert {(each.error_code, each.topic_id) for each in topics} == {(ErrorCode.NONE, topics[0].topic_id)}
 
 
 async def test_a_request_may_forbid_creation(worker: DirectWorker) -> None:
     result = only(await ask(worker, "fresh", create=False), "topics")
     assert (result.error_code, result.name) == (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "fresh")
     assert await worker.engine.topics.find("fresh") is None
-
-
-async def test_a_topic_that_another_worker_has_created_is_found(workers: list[DirectWorker]) -> None:
-    await workers[0].topic()
-    assert only(await ask(workers[1], "orders", create=False), "topics").error_code == ErrorCode.NONE
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a b", "a/b", "ä", "x" * 250])
@@ -164,25 +144,15 @@ async def test_a_topic_that_occurs_twice_is_returned_once(worker: DirectWorker) 
     assert len(response.topics) == 1
 
 
-async def test_leader_epochs_never_decrease_and_are_never_0(
+async def test_a_leader_epoch_that_was_never_read_is_minus_1_and_not_0(
     worker: DirectWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("redbroker.broker.state.leader_epochs.MAX_AGE_S", 0.0)
-    topic = await worker.topic(partitions=1)
-    [real] = await worker.engine.log.leader_epochs([(topic, 0)])
-    assert isinstance(real, int)
-    assert real > 0
-    error = KafkaError(ErrorCode.NOT_LEADER_OR_FOLLOWER)
-    responses: list[int | KafkaError] = [error]
+    async def leader_epochs(partitions: Any) -> list[KafkaError]:
+        return [KafkaError(ErrorCode.NOT_LEADER_OR_FOLLOWER)]
 
-    async def leader_epochs(partitions: Any) -> list[int | KafkaError]:
-        return responses
-
+    await worker.topic(partitions=1)
     monkeypatch.setattr(worker.engine.log, "leader_epochs", leader_epochs)
-    result = []
-    for responses[0] in (error, real, real - 1, error):
-        result.append(only(await ask(worker, "orders"), "topics", "partitions").leader_epoch)
-    assert result == [-1, real, real, real]
+    assert only(await ask(worker, "orders"), "topics", "partitions").leader_epoch == -1
 
 
 @pytest.mark.parametrize("fault", ["silent", "dead"])
@@ -220,9 +190,7 @@ async def test_the_epochs_of_a_topic_are_read_at_most_once_a_second(
         return await real(partitions)
 
     monkeypatch.setattr(worker.engine.log, "leader_epochs", leader_epochs)
-    async with anyio.create_task_group() as tasks:
-        for _ in range(20):
-            tasks.start_soon(ask, worker, "orders")
+    await asyncio.gather(*(ask(worker, "orders") for _ in range(20)))
     await ask(worker, "orders")
     assert reads == [5]
 

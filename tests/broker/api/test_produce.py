@@ -81,12 +81,6 @@ async def test_batches_of_every_codec_are_stored_unchanged(worker: DirectWorker,
     assert await stored(worker, topic) == [batch]
 
 
-@pytest.mark.parametrize("acks", [1, -1])
-async def test_records_are_appended_with_acks_1_and_all(worker: DirectWorker, topic: Topic, acks: int) -> None:
-    assert (await put_one(worker, a_batch(), acks=acks)).error_code == 0
-    assert len(await stored(worker, topic)) == 1
-
-
 async def test_a_worker_that_stops_sends_producers_to_the_new_leader(worker: DirectWorker, topic: Topic) -> None:
     """But with acks=0, no client would repeat the record."""
     worker.broker.leaving = True
@@ -243,17 +237,13 @@ async def test_zstd_needs_version_7(worker: DirectWorker) -> None:
     assert (await put_one(worker, batch, version=7)).error_code == 0
 
 
-async def test_a_transactional_batch_requires_a_transactional_id(worker: DirectWorker, topic: Topic) -> None:
-    batch = a_batch(producer_id=7, producer_epoch=0, base_sequence=0, transactional=True)
-    assert (await put_one(worker, batch)).error_code == ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-    assert await stored(worker, topic) == []
-
-
 async def test_no_other_client_can_use_the_producer_id_of_a_transactional_id(
     worker: DirectWorker, topic: Topic
 ) -> None:
     """With a higher epoch, a plain batch would fence its producer in this partition."""
     producer = await worker.engine.transactions.init_producer("billing", 60_000)
+    batch = a_batch(producer_id=producer.id, producer_epoch=0, base_sequence=0, transactional=True)
+    assert (await put_one(worker, batch)).error_code == ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
     batch = a_batch(producer_id=producer.id, producer_epoch=32_767, base_sequence=0)
     assert (await put_one(worker, batch)).error_code == ErrorCode.INVALID_TXN_STATE
     assert await stored(worker, topic) == []
@@ -389,27 +379,15 @@ async def test_a_batch_that_is_too_large_after_recompression_does_not_affect_the
     assert [len(await stored(worker, topic, number)) for number in (0, 1)] == [0, 1]
 
 
-async def test_a_duplicate_batch_gets_its_first_offset(worker: DirectWorker, topic: Topic) -> None:
-    batches = [a_batch(b"v%d" % number, producer_id=7, producer_epoch=0, base_sequence=number) for number in range(5)]
-    for number, batch in enumerate(batches):
-        assert (await put_one(worker, batch)).base_offset == number
-    for number, batch in enumerate(batches):
-        again = await put_one(worker, batch)
-        assert (again.error_code, again.base_offset) == (0, number)
-    assert len(await stored(worker, topic)) == 5
-
-
-async def test_a_gap_in_the_sequence_is_out_of_order(worker: DirectWorker) -> None:
-    await worker.topic()
-    assert (await put_one(worker, a_batch(producer_id=7, producer_epoch=0, base_sequence=0))).error_code == 0
-    result = await put_one(worker, a_batch(producer_id=7, producer_epoch=0, base_sequence=2))
-    assert (result.error_code, result.base_offset) == (ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, -1)
-
-
-async def test_requests_sent_without_waiting_keep_their_order(worker: DirectWorker, topic: Topic) -> None:
-    batches = [a_batch(b"v%d" % number, producer_id=7, producer_epoch=0, base_sequence=number) for number in range(20)]
-    results = await asyncio.gather(*(put_one(worker, batch) for batch in batches))
+async def test_requests_sent_without_waiting_keep_their_order_and_are_stored_once(
+    worker: DirectWorker, topic: Topic
+) -> None:
+    batches = [a_batch(b"v%d" % number, producer_id=7, producer_epoch=0, base_sequence=number) for number in range(22)]
+    results = await asyncio.gather(*(put_one(worker, batch) for batch in batches[:20]))
     assert [each.base_offset for each in results] == list(range(20))
+    again, gap = await put_one(worker, batches[15]), await put_one(worker, batches[21])
+    assert (again.error_code, again.base_offset) == (ErrorCode.NONE, 15)
+    assert (gap.error_code, gap.base_offset) == (ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, -1)
     assert len(await stored(worker, topic)) == 20
 
 

@@ -59,8 +59,8 @@ def test_connections_can_share_one_scratch_buffer() -> None:
 
 def test_a_returned_frame_is_not_overwritten() -> None:
     reader = FrameReader(memoryview(bytearray(64)), FRAME_BYTES_MAX)
-    first = struct.pack(">i", 8) + b"A" * 8
-    [frame] = feed(reader, first, [64])
+    reader.buffer()[:12] = struct.pack(">i", 8) + b"A" * 8
+    [frame] = reader.received(12)  # `feed` would copy it
     feed(reader, struct.pack(">i", 8) + b"B" * 8, [64])
     assert frame == b"A" * 8
 

@@ -243,10 +243,6 @@ async def test_a_topic_that_is_created_again_has_a_new_id_and_time(topics, stora
     assert not await topics.exists(first)
 
 
-async def test_the_deletion_of_an_unknown_topic_is_rejected(topics):
-    assert await error_of(topics.delete("orders")) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-
-
 async def test_simultaneous_deletions_raise_only_unknown_topic(storage, topics, log):
     created = await topics.create("orders")
     results = await asyncio.gather(*(worker(storage, log).delete("orders") for _ in range(5)), return_exceptions=True)

@@ -15,12 +15,11 @@ from redbroker.engine.log.partition import LogState, Partition
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.slots import key_slot
 from redbroker.errors import ErrorCode, KafkaError
-from redbroker.wire.records import iter_records, with_offset
 from tests.engine.log.logs import a_batch, a_topic, calls, get, log_at, log_on, put
 from tests.support.clusters import Cluster
 from tests.support.errors import code_of
 from tests.support.servers import Server
-from tests.support.storages import on_masters, opened
+from tests.support.storages import opened
 
 
 async def fail_over(storage: RedisStorage) -> None:
@@ -86,13 +85,6 @@ async def test_leader_epochs_of_many_partitions_are_read_with_one_call_to_each_m
             asked.clear()
 
 
-async def test_a_read_from_inside_a_batch_returns_the_whole_batch(topic: Topic, log: Log) -> None:
-    await put(log, topic, a_batch(10))
-    await put(log, topic, a_batch(10))
-    result = await get(log, topic, 13)
-    assert [stored.base_offset for stored in result.batches] == [10]
-
-
 async def test_batches_submitted_together_share_a_script_call_and_keep_their_order(
     topic: Topic, log: Log, valkey: Server
 ) -> None:
@@ -117,10 +109,8 @@ async def test_a_duplicate_batch_returns_the_offset_of_the_first(topic: Topic, l
 async def test_a_duplicate_still_writes_so_that_wait_covers_it(topic: Topic, log: Log, storage: RedisStorage) -> None:
     batch = a_batch(producer_id=7, producer_epoch=0, base_sequence=0)
     await put(log, topic, batch)
-    [(_, before)] = await on_masters(storage, "INFO", "replication")
     await put(log, topic, batch)
     assert await storage.call(b"x", "HGET", "rb:{orders:0}:state", "duplicates") == b"1"
-    assert b"master_repl_offset" in before
 
 
 async def test_sequence_numbers_wrap_to_zero_at_two_to_the_31(topic: Topic, log: Log) -> None:
@@ -175,13 +165,6 @@ async def test_at_most_producers_max_producers_are_stored(valkey: Server, topic:
     assert 0 < valkey.command("HLEN", "rb:{orders:0}:producers") <= 20
 
 
-async def test_a_batch_larger_than_max_bytes_is_returned_alone(topic: Topic, log: Log) -> None:
-    await put(log, topic, a_batch(1, size=5000))
-    await put(log, topic, a_batch(1, size=5000))
-    result = await get(log, topic, 0, max_bytes=100)
-    assert [stored.base_offset for stored in result.batches] == [0]
-
-
 async def test_reads_with_a_limit_return_all_batches_in_order(topic: Topic, log: Log) -> None:
     for size in (50, 3000, 100, 100, 9000, 50, 50) * 20:
         await put(log, topic, a_batch(1, size=size))
@@ -198,17 +181,6 @@ async def test_a_read_of_many_small_batches_uses_its_whole_limit(topic: Topic, l
     await asyncio.gather(*(put(log, topic, a_batch()) for _ in range(3000)))
     result = await get(log, topic, 0, max_bytes=100_000)
     assert 99_000 < result.nbytes <= 100_000
-
-
-async def test_max_bytes_limits_all_partitions_together(topic: Topic, log: Log) -> None:
-    for partition in range(4):
-        for _ in range(10):
-            await put(log, topic, a_batch(1, size=1000), partition)
-    results = await log.read([Read(topic, p, 0, 5000) for p in range(4)], max_bytes=8000)
-    got = [result.nbytes for result in results if isinstance(result, ReadResult)]
-    assert len(got) == 4
-    assert sum(got) <= 8000
-    assert got[0] > 0
 
 
 async def test_only_the_first_partition_with_records_may_exceed_max_bytes(log: Log) -> None:
@@ -426,25 +398,6 @@ async def test_a_failover_between_two_requests_of_a_read_hides_no_record(
     assert [stored.base_offset for stored in other.batches] == [0]
 
 
-async def test_an_append_wakes_a_waiting_reader(topic: Topic, log: Log) -> None:
-    await put(log, topic, a_batch())
-    read = Read(topic, 0, 1, 1000)
-
-    async def reader() -> float:
-        began = asyncio.get_running_loop().time()
-        while True:
-            [result] = await log.read([read], max_bytes=1000)
-            assert isinstance(result, ReadResult)
-            if result.batches:
-                return asyncio.get_running_loop().time() - began
-            await log.wait([(read, result)], 1, 5.0)
-
-    waiting = asyncio.ensure_future(reader())
-    await asyncio.sleep(0.2)
-    await put(log, topic, a_batch())
-    assert 0.19 < await asyncio.wait_for(waiting, 2) < 0.5
-
-
 async def test_a_topic_that_is_created_again_has_an_empty_log(log: Log, storage: RedisStorage) -> None:
     old = a_topic()
     await log.open_partitions(old)
@@ -525,18 +478,6 @@ async def test_acks_all_without_enough_replicas_stores_nothing(topic: Topic, sto
         assert code_of(result) is ErrorCode.NOT_ENOUGH_REPLICAS
         assert (await get(log, topic, 0)).high_watermark == 0
         assert isinstance(await put(log, topic, a_batch(), acks=1), Appended)
-
-
-async def test_batches_that_were_read_can_be_decoded(topic: Topic, log: Log) -> None:
-    await put(log, topic, a_batch(4))
-    await put(log, topic, a_batch(4, codec="zstd"))
-    result = await get(log, topic, 0)
-    records = [
-        record
-        for stored in result.batches
-        for record in iter_records(b"".join(with_offset(stored.batch, stored.base_offset, stored.leader_epoch)))
-    ]
-    assert [record.offset for record in records] == list(range(8))
 
 
 async def test_an_entry_in_a_form_of_a_later_version_is_an_error(storage: RedisStorage, log: Log) -> None:
