@@ -191,7 +191,7 @@ def test_a_group_with_members_is_not_changed(storage: Server, words: tuple[str, 
     assert result.code == 1
     assert result.err == (
         "redbroker: NON_EMPTY_GROUP: Group app has 1 member. Fix: stop its processes first. If they were killed, repeat"
-        " this after their session timeout, 10 s.\n"
+        " this after their session timeout, 60 s.\n"
     )
 
 

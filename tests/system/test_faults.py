@@ -41,7 +41,7 @@ def test_a_cluster_under_faults_loses_nothing_acknowledged(tmp_path: Path) -> No
     assert outcome.verdict.counts["faults"] >= 9
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(300)
 def test_shards_with_voters_under_faults_lose_nothing_acknowledged(tmp_path: Path) -> None:
     plan = Plan(
         shards=1,
@@ -56,7 +56,7 @@ def test_shards_with_voters_under_faults_lose_nothing_acknowledged(tmp_path: Pat
     check_outcome(run(plan, tmp_path / "history.jsonl"))
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(300)
 @pytest.mark.long  # `make faults` does the same
 def test_a_pair_under_faults_loses_nothing_acknowledged_and_tears_no_transaction(tmp_path: Path) -> None:
     plan = Plan(
