@@ -73,20 +73,19 @@ def states() -> tuple[int, ...]:
 
 def test_a_queue_is_shown_with_its_jobs(storage: Server) -> None:
     assert command("queue", "list").out.startswith("no queues yet: an app creates them at its start\nstorage: ")
-    with running(mailer(storage), "fail", "ok", "hang", "hang", "hang", "wait", "wait", delay="1h"):
-        wait_until(lambda: states()[1:4:2] == (1, 1))
-        found = row()
-        assert found["waiting"] + found["running"] == 5
-        assert found["running"] >= 3  # a process can lock jobs before it starts them
-        assert found["workers"] == 1
+    with running(mailer(storage), "fail", "ok", delay="1h"):
+        wait_until(lambda: states() == (0, 1, 0, 1, 0))
+    with running(mailer(storage), *["hang"] * 5):  # a process that has finished no job locks only those that it starts
+        wait_until(lambda: states() == (2, 1, 3, 1, 0))
+        assert row()["workers"] == 1
         seen = as_json("queue", "describe", "mails")
-        assert [(each["client"], each["running"] >= 3) for each in seen["members"]] == [("mailer", True)]
+        assert [(each["client"], each["running"]) for each in seen["members"]] == [("mailer", 3)]
         [schedule] = seen["schedules"]
         assert schedule.pop("next_ms") > time.time() * 1000
         assert schedule == {"name": "newsletter", "topic": "mails", "every": "0 3 * * *", "tz": "Europe/Berlin"}
         assert seen["configs"]["share.auto.offset.reset"] == "earliest"
         page = command("queue", "describe", "mails")
-        assert any(line.split()[:1] + line.split()[3:6] == ["mails", "1", "1", "0"] for line in page.lines)
+        assert any(line.split()[:6] == ["mails", "2", "3", "1", "1", "0"] for line in page.lines)
         assert any("0 3 * * * Europe/Berlin" in line for line in page.lines)
 
 

@@ -12,6 +12,9 @@ import orjson
 from redbroker import RedBroker
 from redbroker.streams.operators.process import KeyContext
 from redbroker.streams.stream_time import Limit, StreamTime
+from tests.support.engines import records_in
+from tests.support.signs import until_called
+from tests.support.waiting import until
 
 
 def read_to(end: int) -> Callable[[str], int]:
@@ -116,7 +119,9 @@ async def test_a_task_that_is_behind_holds_the_time_back(app: RedBroker) -> None
         await app.topics["orders"].send({"user": "u", "at": 50}, partition=0)
         for at in (10, 20, 1000):
             await app.topics["orders"].send({"user": "u" if at < 100 else "v", "at": at}, partition=1)
-        await asyncio.sleep(0.5)  # several limits were read
+        await until(lambda: records_in(t.engine, "test-repartition-1"))
+        assert app.streams is not None
+        await until_called(app.streams._upstream, "refresh", 5)
         assert await t.records("out") == []
         free.set()
         await t.settle()

@@ -13,6 +13,7 @@ from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Read, ReadResult
+from redbroker.operations.lookups import raised
 
 
 def engine_on(server: Any, **settings: Any) -> AbstractAsyncContextManager[Engine]:
@@ -34,3 +35,10 @@ async def read_partition(engine: Engine, topic: Topic, partition: int = 0, *, co
     [result] = await engine.log.read([Read(topic, partition, 0, 1 << 30, committed=committed)], max_bytes=1 << 30)
     assert isinstance(result, ReadResult), result
     return result
+
+
+async def records_in(engine: Engine, name: str) -> int:
+    """How many offsets of a topic can be read, in all its partitions."""
+    topic = engine.topics.all()[name]
+    found = await engine.log.bounds([(topic, number) for number in range(topic.partitions)])
+    return sum(each.high_watermark - each.log_start_offset for each in map(raised, found))

@@ -248,7 +248,7 @@ async def test_a_job_for_later_is_stored_once_if_the_commit_is_repeated(
         assert await waiting() == 1
     async with app:
         await until(lambda: len(ids) == 2 + fails)
-        await asyncio.sleep(0.5)
+        await until(app.running[0].is_settled)
         assert await waiting() == 1
     assert len({*ids}) == 1
 

@@ -17,7 +17,6 @@ from redbroker.client.app.retries import Retry
 from redbroker.client.connection import Connection
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 from redbroker.errors import KafkaError
-from redbroker.types import TopicPartition
 from tests.support.reading import FIRST, append, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -81,8 +80,8 @@ async def test_results_that_cannot_be_stored_yet_need_limited_memory(valkey: Ser
     async with app:
         for number in range(20):
             await app.topics["orders"].send(number, key=number)
-        await until(lambda: len(handled) >= 4)
-        await asyncio.sleep(0.3)
+        [runner] = app.running
+        await until(lambda: len(handled) >= 4 and runner.executor.in_flight == 1 and not runner._polling)
         assert len(handled) < 10
         free.set()
         await until(lambda: len(handled) == 20)
@@ -107,6 +106,7 @@ async def test_a_slow_handler_delays_only_its_own_partition(valkey: Server) -> N
 
 async def test_a_slow_commit_is_not_repeated(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     app, responds = RedBroker(valkey.url), asyncio.Event()
+    app.topic("results", value=int, partitions=1)
     app.topic("orders", value=int, partitions=1).subscribe(group="g", to="results", exactly_once=True)(lambda n: n)
     async with app, reader(app.connection, "results") as consumer:
         transactions, outbox = app.connection.engine.transactions, app.running[0].outbox
@@ -124,31 +124,29 @@ async def test_a_slow_commit_is_not_repeated(valkey: Server, monkeypatch: pytest
             with pytest.raises(KafkaError, match="has not committed the transaction yet"):
                 await outbox.commit({FIRST: OffsetAndMetadata(1)}, 20)
         responds.set()
-        assert await values(consumer, 1) == [b"7"]
-        assert await consumer.getmany(timeout_ms=300) == []
+        await app.topics["orders"].send(8)
+        assert await values(consumer, 2) == [b"7", b"8"]
 
 
 async def test_a_new_topic_with_the_name_of_a_deleted_one_is_read_from_its_start(valkey: Server) -> None:
     """The first record is handled while its topic is deleted. Its offset would skip a record of the new topic."""
-    app, free, handled = RedBroker(valkey.url), asyncio.Event(), list[int]()
+    app, free = RedBroker(valkey.url), asyncio.Event()
     orders = app.topic("orders", value=int, partitions=1)
 
     @orders.subscribe(group="g", to="results", exactly_once=True)
     async def handle(number: int) -> int:
         await free.wait()
-        handled.append(number)
         return number
 
     async with app, reader(app.connection, "results") as consumer:
         await orders.send(1)
         await until(lambda: app.running[0].executor.in_flight)
         await app.engine.topics.delete("orders")
-        await asyncio.sleep(0.3)
+        await until(lambda: app.running[0].consumer._partitions[FIRST].rebalancing)
         free.set()
-        await until(lambda: handled)
-        await asyncio.sleep(0.3)
+        assert await values(consumer, 1) == [b"1"]
         await orders.send(2)
-        assert await values(consumer, 2) == [b"1", b"2"]
+        assert await values(consumer, 1) == [b"2"]
 
 
 async def test_handlers_continue_after_redis_has_lost_its_data() -> None:
@@ -170,8 +168,7 @@ async def test_handlers_continue_after_redis_has_lost_its_data() -> None:
             assert (await mails.send(0, delay=60)).id
             await orders.send(100)
             await until(lambda: 100 in handled)
-            committed = TopicPartition("orders", 0)
-            while (await app.engine.offsets.fetch("g", [committed]))[committed].offset != 1:  # noqa: ASYNC110
+            while (await app.engine.offsets.fetch("g", [FIRST]))[FIRST].offset != 1:  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
 
 
@@ -185,11 +182,11 @@ async def test_no_offset_is_committed_for_a_partition_that_was_lost_meanwhile(va
         await until(lambda: app.running[0].consumer.assignment())
 
         async def lose() -> None:
-            outbox.forget(TopicPartition("orders", 0))
+            outbox.forget(FIRST)
 
         outbox.begin(ConsumerRecord("orders", 0, 0, 0, None, b"1")).delay(DelayedJob(0, lose))
         with pytest.raises(KafkaError, match="was lost while delayed jobs were stored"):
-            await outbox.commit({TopicPartition("orders", 0): OffsetAndMetadata(1)}, None)
+            await outbox.commit({FIRST: OffsetAndMetadata(1)}, None)
         assert await app.engine.offsets.fetch("g") == {}
 
 

@@ -20,6 +20,7 @@ from redbroker.machines.reconciliation import LEAVE
 from redbroker.types import TopicPartition
 from tests.support.errors import raises_code
 from tests.support.reading import FIRST, orders, reader, values
+from tests.support.signs import until_called
 from tests.support.waiting import until
 
 MANUAL = {"group_id": "billing", "enable_auto_commit": False}
@@ -68,7 +69,7 @@ async def test_automatic_commits_contain_only_finished_records(connection: Conne
 
         assert (await anext(consumer)).value == b"a"
         await reached(0)  # the start position: after a restart, "latest" must not skip records
-        await asyncio.sleep(0.05)
+        await until_called(consumer.commits, "commit_done")
         await reached(0)
         assert (await anext(consumer)).value == b"b"
         await reached(1)

@@ -277,11 +277,11 @@ async def test_after_a_pause_of_redis_finished_jobs_do_not_run_again(caplog: pyt
             await until(lambda: service.began)
             server.stop()
             await until(lambda: service.ended)
-            await asyncio.sleep(1.5)
+            await asyncio.sleep(1.5)  # the lock ends
             server.cont()
             await service.queue.send(2)
             await until(lambda: 2 in service.ended)
-            await asyncio.sleep(0.5)
+            await until(service.app.working[0].is_settled)
             assert service.ended == [1, 2]
 
 
