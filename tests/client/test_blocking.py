@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -62,18 +63,9 @@ def test_errors_are_raised_by_the_call(valkey: Server) -> None:
 
 
 def test_many_threads_can_use_one_producer(valkey: Server) -> None:
-    with Producer(valkey.unix_url, num_partitions=1) as producer:
-        offsets: list[int] = []
-
-        def work() -> None:
-            offsets.extend(producer.send("t", b"v", partition=0).offset for _ in range(25))
-
-        workers = [threading.Thread(target=work) for _ in range(4)]
-        for worker in workers:
-            worker.start()
-        for worker in workers:
-            worker.join(30)
-    assert sorted(offsets) == list(range(100))
+    with Producer(valkey.unix_url, num_partitions=1) as producer, ThreadPoolExecutor(4) as pool:
+        offsets = pool.map(lambda _: producer.send("t", b"v", partition=0).offset, range(100), timeout=30)
+        assert sorted(offsets) == list(range(100))
 
 
 @pytest.mark.parametrize("end", ["flush", "close"])

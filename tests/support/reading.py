@@ -51,3 +51,7 @@ async def records(consumer: Consumer, count: int) -> list[ConsumerRecord]:
 
 async def values(consumer: Consumer, count: int) -> list[Any]:
     return [each.value for each in await records(consumer, count)]
+
+
+async def committed(connection: Connection, group: str) -> dict[TopicPartition, int]:
+    return {partition: each.offset for partition, each in (await connection.engine.offsets.fetch(group)).items()}

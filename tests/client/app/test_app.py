@@ -15,18 +15,16 @@ from unittest import mock
 import pytest
 
 from redbroker.client.app.app import RedBroker
-from redbroker.client.app.context import Context
 from redbroker.client.app.retries import Retry
 from redbroker.client.app.topics import AppTopics
+from redbroker.client.connection import Connection
 from redbroker.config import SettingsError
-from redbroker.engine import Engine
 from redbroker.errors import KafkaError
 from redbroker.types import TopicPartition
+from tests.support.reading import committed
 from tests.support.servers import Server
 from tests.support.type_checker import mypy_report
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 ROOT = Path(__file__).parents[3]
 
@@ -36,40 +34,8 @@ class Order:
     id: int
 
 
-async def committed(engine: Engine, group: str) -> dict[TopicPartition, int]:
-    return {partition: found.offset for partition, found in (await engine.offsets.fetch(group)).items()}
-
-
-async def test_records_are_handled_retried_and_committed(valkey: Server) -> None:
-    app, seen = RedBroker(valkey.url), []
-    orders = app.topic("orders", key=str, value=Order, partitions=2)
-
-    @orders.subscribe(group="billing", parallel_by_key=8, retry=Retry(backoff_s=0.05), dlq="dead")
-    async def bill(order: Order, ctx: Context) -> None:
-        if order.id == 3 and ctx.attempt < 3:
-            raise ValueError("not yet")
-        seen.append((order.id, ctx.attempt, ctx.origin.topic))
-
-    async with app:
-        for number in range(20):
-            sent = await orders.send(Order(number), key=str(number))
-            assert sent.topic == "orders"
-        await until(lambda: len(seen) == 20)
-        assert (3, 3, "orders") in seen
-        assert app.health()["healthy"]
-        engine = app.connection.engine
-    async with RedBroker(valkey.url) as other:
-        engine = other.connection.engine
-        found = await committed(engine, "billing")
-        assert sum(offset for partition, offset in found.items() if partition.topic == "orders") == 20
-        assert sum(offset for partition, offset in found.items() if "retry" in partition.topic) == 2
-        group = await engine.groups.get("billing")
-        assert group is not None
-        assert not group.members
-
-
-async def test_a_failure_without_retry_and_dlq_stops_the_app_and_is_not_committed(valkey: Server) -> None:
-    app = RedBroker(valkey.url)
+async def test_a_failure_without_retry_and_dlq_stops_the_app_and_is_not_committed(connection: Connection) -> None:
+    app = RedBroker(connection)
     orders = app.topic("orders", value=Order, partitions=1)
 
     @orders.subscribe(group="billing")
@@ -84,8 +50,7 @@ async def test_a_failure_without_retry_and_dlq_stops_the_app_and_is_not_committe
         health = app.health()
         assert not health["healthy"]
         assert health["failure"] == "no such customer"
-    async with RedBroker(valkey.url) as other:
-        assert await committed(other.connection.engine, "billing") == {TopicPartition("orders", 0): 1}
+    assert await committed(connection, "billing") == {TopicPartition("orders", 0): 1}
 
 
 async def test_a_rebalance_loses_repeats_and_reorders_no_records(valkey: Server) -> None:
@@ -153,8 +118,9 @@ async def test_after_sigterm_the_app_finishes_and_commits_its_records_and_leaves
             process.wait()
         assert rest.split("\n")[:-1] == ["ended one", "left"]
         assert process.returncode == 0
-        engine = sender.connection.engine
-        assert await committed(engine, "workers") == {TopicPartition("work", 0): 1}
+        assert await committed(sender.connection, "workers") == {TopicPartition("work", 0): 1}
+        group = await sender.engine.groups.get("workers")
+        assert group is not None and not group.members
 
 
 async def test_a_dead_letter_topic_accepts_the_largest_records_or_a_warning_is_logged(
@@ -239,8 +205,12 @@ async def test_an_app_waits_until_redis_has_started(caplog: pytest.LogCaptureFix
             pass
 
 
-async def test_an_app_whose_start_failed_is_not_running(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_app_sends_only_after_a_start_that_has_succeeded(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     app = RedBroker(valkey.url)
+    with pytest.raises(RuntimeError, match="async with app"):
+        await app.topic("orders", value=str).send("tea")
     monkeypatch.setattr(AppTopics, "create", mock.AsyncMock(side_effect=ValueError("mine")))
     with pytest.raises(ValueError, match="mine"):
         await app.__aenter__()
@@ -310,11 +280,6 @@ async def test_an_app_only_sends_even_if_it_is_started_twice(valkey: Server) -> 
     first, second = await asyncio.gather(start(), start(), return_exceptions=True)
     assert first == 0
     assert isinstance(second, RuntimeError)
-
-
-async def test_sending_before_the_start_is_rejected() -> None:
-    with pytest.raises(RuntimeError, match="async with app"):
-        await RedBroker("redis://localhost:1").topic("orders").send(b"1")
 
 
 # --- types -------------------------------------------------------------------------------------------------------

@@ -11,8 +11,6 @@ from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.config import SettingsError
 
-pytestmark = pytest.mark.anyio
-
 
 def test_settings_are_passed_to_producer_consumer_and_storage() -> None:
     app = RedBroker(

@@ -8,20 +8,12 @@ import pytest
 
 from redbroker import RedBroker, Retry
 from redbroker.client.app import finished_retries
-from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
-from redbroker.errors import KafkaError
 from redbroker.types import TopicPartition
+from tests.support.engines import records_in
 from tests.support.servers import Server
 from tests.support.signs import until_called
 from tests.support.waiting import until
-
-
-async def waiting_in(engine: Engine, name: str) -> int:
-    topic = engine.topics.all()[name]
-    [found] = await engine.log.bounds([(topic, 0)])
-    assert not isinstance(found, KafkaError)
-    return found.high_watermark - found.log_start_offset
 
 
 def service(url: str, topic: str = "orders", group: str = "billing") -> tuple[RedBroker, list[str]]:
@@ -48,10 +40,10 @@ async def test_retries_that_are_done_are_deleted_regularly(valkey: Server, monke
         for order in ("tea", "milk", "slow", "last"):
             await app.send("orders", order)
         await until(lambda: seen.count("slow") == 2)
-        while await waiting_in(app.connection.engine, "orders.billing.retry-1") != 2:  # noqa: ASYNC110
+        while await records_in(app.engine, "orders.billing.retry-1") != 2:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
         await until_called(finished_retries, "delete_before", 3)
-        assert await waiting_in(app.connection.engine, "orders.billing.retry-1") == 2
+        assert await records_in(app.engine, "orders.billing.retry-1") == 2
 
 
 async def test_an_app_that_stops_leaves_only_retries_that_are_not_done(valkey: Server) -> None:
@@ -62,7 +54,7 @@ async def test_an_app_that_stops_leaves_only_retries_that_are_not_done(valkey: S
             await app.send("orders", order)
         await until(lambda: seen.count("slow") == 2)
     async with app.sending():
-        assert await waiting_in(app.connection.engine, "orders.billing.retry-1") == 1
+        assert await records_in(app.engine, "orders.billing.retry-1") == 1
 
 
 async def test_retries_of_another_group_in_the_same_topic_stay(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,7 +62,7 @@ async def test_retries_of_another_group_in_the_same_topic_stay(valkey: Server, m
     monkeypatch.setattr(finished_retries, "PURGE_S", 0.05)
     app, seen = service(valkey.url, "orders.eu")
     async with app, asyncio.timeout(20):
-        engine = app.connection.engine
+        engine = app.engine
         orders = await engine.topics.create("orders", 1)
         await engine.offsets.commit("eu.billing", [Commit(orders.name, 0, 0)])
         await app.send("orders.eu", "tea")
@@ -80,7 +72,7 @@ async def test_retries_of_another_group_in_the_same_topic_stay(valkey: Server, m
         while (await engine.offsets.fetch("billing", [retry]))[retry].offset != 1:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
         await until_called(finished_retries, "delete_before", 3)
-        assert await waiting_in(engine, shared) == 1
+        assert await records_in(engine, shared) == 1
         await engine.offsets.commit("eu.billing", [Commit(shared, 0, 1)])
-        while await waiting_in(engine, shared):  # noqa: ASYNC110
+        while await records_in(engine, shared):  # noqa: ASYNC110
             await asyncio.sleep(0.02)

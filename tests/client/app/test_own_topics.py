@@ -9,9 +9,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, Retry
-from redbroker.config import Settings
-from redbroker.engine import Engine
-from redbroker.errors import KafkaError
+from tests.support.engines import engine_on, records_in
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -36,13 +34,6 @@ def service(url: str, **settings: Any) -> RedBroker:
     return app
 
 
-async def records_in(engine: Engine, name: str) -> int:
-    topic = engine.topics.all()[name]
-    [found] = await engine.log.bounds([(topic, 0)])
-    assert not isinstance(found, KafkaError)
-    return found.high_watermark - found.log_start_offset
-
-
 async def test_the_retention_for_others_deletes_no_work(valkey: Server) -> None:
     async with service(valkey.url) as app:
         engine = app.connection.engine
@@ -65,7 +56,7 @@ async def test_the_retention_for_others_deletes_no_work(valkey: Server) -> None:
 async def test_dead_letters_stay_at_least_as_long_as_other_records(
     valkey: Server, others_ms: str, kept_ms: int
 ) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with engine_on(valkey) as engine:
         await engine.topics.configs.change_broker({"log.retention.ms": others_ms})
     async with service(valkey.url) as app:
         found = [app.connection.engine.topics.get(name) for name in DEAD_LETTERS]
@@ -76,7 +67,7 @@ async def test_topics_of_an_earlier_version_are_completed_but_what_was_set_on_th
     valkey: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with engine_on(valkey) as engine:
         for name in (*WORK, *DEAD_LETTERS, "orders.billing.retry-7"):
             configs = {"retention.ms": -1} if name in WORK[:3] else {"max.message.bytes": 134_225_920}
             await engine.topics.create(name, 1, configs)

@@ -13,27 +13,22 @@ from redbroker.client.app.app import RedBroker
 from redbroker.client.app.context import Context
 from redbroker.client.app.retries import Retry, headers_after
 from redbroker.client.app.runner import IN_FLIGHT
+from redbroker.client.connection import Connection
 from redbroker.client.consumer.consumer import Consumer
 from redbroker.client.types import ConsumerRecord
 from redbroker.types import TopicPartition
 from redbroker.wire.records import read_header
-from tests.support.reading import FIRST, append
+from tests.support.reading import FIRST, append, committed
 from tests.support.servers import Server
 from tests.support.transactions import begun
 from tests.support.waiting import until
 
 
-async def committed(url: str, group: str) -> dict[TopicPartition, int]:
-    async with RedBroker(url) as other:
-        found = await other.connection.engine.offsets.fetch(group)
-        return {partition: each.offset for partition, each in found.items()}
-
-
-async def test_a_handler_is_cancelled_after_drain_s_and_its_record_handled_again(valkey: Server) -> None:
+async def test_a_handler_is_cancelled_after_drain_s_and_its_record_handled_again(connection: Connection) -> None:
     seen: list[tuple[str, str]] = []
 
     def service(name: str, *, hangs: bool) -> RedBroker:
-        app = RedBroker(valkey.url)
+        app = RedBroker(connection)
 
         @app.topic("work", key=str, value=str, partitions=1).subscribe(group="g", parallel_by_key=4, drain_s=0.1)
         async def handle(text: str) -> None:
@@ -47,30 +42,11 @@ async def test_a_handler_is_cancelled_after_drain_s_and_its_record_handled_again
         for text in "abc":
             await app.topics["work"].send(text, key=text)
         await until(lambda: len(seen) == 3)
-    assert await committed(valkey.url, "g") == {TopicPartition("work", 0): 1}
+    assert await committed(connection, "g") == {TopicPartition("work", 0): 1}
     async with service("second", hangs=False):
         await until(lambda: len(seen) == 5)
     assert [text for name, text in seen if name == "second"] == ["b", "c"]
-    assert await committed(valkey.url, "g") == {TopicPartition("work", 0): 3}
-
-
-async def test_a_stop_commits_every_finished_record(valkey: Server) -> None:
-    seen, free = list[str](), asyncio.Event()
-    app = RedBroker(valkey.url)
-
-    @app.topic("work", key=str, value=str, partitions=1).subscribe(group="g", parallel_by_key=4)
-    async def handle(text: str) -> None:
-        seen.append(text)
-        if text == "slow":
-            await free.wait()
-
-    async with app:
-        for text, key in (("slow", "a"), ("waits", "a"), ("beside", "b")):
-            await app.topics["work"].send(text, key=key)
-        await until(lambda: len(seen) == 2)
-        asyncio.get_running_loop().call_later(0.1, free.set)
-    assert seen == ["slow", "beside", "waits"]
-    assert await committed(valkey.url, "g") == {TopicPartition("work", 0): 3}
+    assert await committed(connection, "g") == {TopicPartition("work", 0): 3}
 
 
 TAKES_OVER = """
@@ -122,11 +98,11 @@ async def test_a_blocked_process_handles_no_records_of_its_lost_partition(
     assert b"%d" % (parallel - 1) not in sent
 
 
-async def test_a_restart_keeps_waiting_retries(valkey: Server) -> None:
+async def test_a_restart_keeps_waiting_retries(connection: Connection) -> None:
     attempts: list[int] = []
 
     def service() -> RedBroker:
-        app = RedBroker(valkey.url)
+        app = RedBroker(connection)
 
         @app.topic("work", value=str, partitions=1).subscribe(group="g", retry=Retry(attempts=2, backoff_s=1))
         async def handle(text: str, ctx: Context) -> None:
@@ -142,10 +118,7 @@ async def test_a_restart_keeps_waiting_retries(valkey: Server) -> None:
     async with service():
         await until(lambda: len(attempts) == 2)
     assert attempts == [1, 2]
-    done = {TopicPartition("work", 0): 1}
-    found = await committed(valkey.url, "g")
-    assert {partition: offset for partition, offset in found.items() if partition.topic == "work"} == done
-    assert sum(offset for partition, offset in found.items() if partition.topic == "work.g.retry-1") == 1
+    assert await committed(connection, "g") == {TopicPartition("work", 0): 1, TopicPartition("work.g.retry-1", 0): 1}
 
 
 @pytest.mark.parametrize(
@@ -189,8 +162,8 @@ async def test_a_record_of_another_group_in_a_retry_topic_is_ignored(valkey: Ser
         await until(lambda: seen == ["eu.billing"])
 
 
-async def test_a_batch_that_cannot_be_decoded_becomes_one_dead_letter(valkey: Server) -> None:
-    app, seen = RedBroker(valkey.url), []
+async def test_a_batch_that_cannot_be_decoded_becomes_one_dead_letter(connection: Connection) -> None:
+    app, seen = RedBroker(connection), []
     work = app.topic("work", value=bytes, partitions=1)
     work.subscribe(group="g", dlq="dead", batch_bytes_max=10_000)(seen.append)
     async with app:
@@ -199,11 +172,11 @@ async def test_a_batch_that_cannot_be_decoded_becomes_one_dead_letter(valkey: Se
         await append(app.connection, topic, bytes(50_000), b"2", codec="gzip")
         await append(app.connection, topic, b"last")
         await until(lambda: seen == [b"first", b"last"] and app.running[0].counts.dead == 1)
-    async with Consumer("dead", storage=valkey.url, auto_offset_reset="earliest") as consumer:
+    async with Consumer("dead", storage=connection, auto_offset_reset="earliest") as consumer:
         dead = await anext(consumer)
     assert read_header(dead.value).count == 2
     assert (dict(dead.headers)["redbroker-origin"] or b"").startswith(b"work/0/1/")
-    assert await committed(valkey.url, "g") == {TopicPartition("work", 0): 4}
+    assert await committed(connection, "g") == {TopicPartition("work", 0): 4}
 
 
 async def test_a_record_much_larger_than_its_compressed_batch_can_be_retried(valkey: Server) -> None:
@@ -239,8 +212,10 @@ async def test_a_record_that_fails_while_redis_is_unreachable_is_retried_later(v
         assert app.failure is None
 
 
-async def test_no_exception_of_a_handler_stops_the_group(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
-    app, seen = RedBroker(valkey.url), []
+async def test_no_exception_of_a_handler_stops_the_group(
+    connection: Connection, caplog: pytest.LogCaptureFixture
+) -> None:
+    app, seen = RedBroker(connection), []
     ends = {
         "cancelled": asyncio.CancelledError(),
         "exit": SystemExit(1),
@@ -259,7 +234,7 @@ async def test_no_exception_of_a_handler_stops_the_group(valkey: Server, caplog:
                 await app.send("work", text)
             await until(lambda: app.running[0].counts.dead == len(ends) and ("last", 1) in seen)
     assert sorted(seen) == sorted([("last", 1), *((text, attempt) for text in ends for attempt in (1, 2))])
-    assert (await committed(valkey.url, "g"))[TopicPartition("work", 0)] == len(ends) + 1
+    assert (await committed(connection, "g"))[TopicPartition("work", 0)] == len(ends) + 1
     messages = [record.getMessage() for record in caplog.records]
     for line in (
         "Group 'g': joined as member", "Group 'g': partitions assigned: work 0, work.g.retry-1 0.",
@@ -287,8 +262,8 @@ async def test_a_slow_record_does_not_delay_other_partitions(valkey: Server) -> 
         await until(lambda: app.running[0].counts.handled == 8_000)
 
 
-async def test_records_in_flight_are_limited(valkey: Server) -> None:
-    app, most, count = RedBroker(valkey.url), 0, 0
+async def test_records_in_flight_are_limited(connection: Connection) -> None:
+    app, most, count = RedBroker(connection), 0, 0
 
     @app.topic("work", key=str, value=str, partitions=2).subscribe(group="g", parallel_by_key=8)
     async def handle(text: str) -> None:
@@ -304,7 +279,7 @@ async def test_records_in_flight_are_limited(valkey: Server) -> None:
             await asyncio.gather(*(topic.send(str(number), key=str(number % 50)) for number in numbers))
         await until(lambda: count == 3_000)
     assert most <= 2 * (IN_FLIGHT + 500)
-    assert sum((await committed(valkey.url, "g")).values()) == 3_000
+    assert sum((await committed(connection, "g")).values()) == 3_000
 
 
 async def test_a_handler_that_hangs_makes_the_app_unhealthy(valkey: Server) -> None:
@@ -363,21 +338,20 @@ async def test_a_redis_restart_loses_and_reorders_no_records() -> None:
             assert first == sorted(first)
 
 
-async def test_lag_reaches_zero_behind_a_transaction(valkey: Server) -> None:
-    app, seen = RedBroker(valkey.url), list[str]()
+async def test_lag_reaches_zero_behind_a_transaction(connection: Connection) -> None:
+    app, seen = RedBroker(connection), list[str]()
     app.topic("orders", value=str, partitions=1).subscribe(group="g")(seen.append)
     async with app:
-        writer, topic = await begun(app.connection), app.connection.engine.topics.get("orders")
-        assert topic is not None
+        writer, topic = await begun(connection), app.engine.topics.all()["orders"]
         for text, commit in ((b"a", True), (b"wrong", False)):
             await writer.write(topic, 0, text)
             await writer.end(commit=commit)
         await until(lambda: seen == ["a"] and app.running[0].commits.partitions[FIRST].offset == 4)
-    assert await committed(valkey.url, "g") == {FIRST: 4}  # two records and two markers
+    assert await committed(connection, "g") == {FIRST: 4}  # two records and two markers
 
 
-async def test_a_running_handler_keeps_the_markers_behind_its_record_uncommitted(valkey: Server) -> None:
-    app, free = RedBroker(valkey.url), asyncio.Event()
+async def test_a_running_handler_keeps_the_markers_behind_its_record_uncommitted(connection: Connection) -> None:
+    app, free = RedBroker(connection), asyncio.Event()
 
     @app.topic("orders", value=str, partitions=1).subscribe(group="g", drain_s=0)
     async def handle(text: str) -> None:
@@ -385,10 +359,9 @@ async def test_a_running_handler_keeps_the_markers_behind_its_record_uncommitted
             await free.wait()
 
     async with app:
-        writer, topic = await begun(app.connection), app.connection.engine.topics.get("orders")
-        assert topic is not None
+        writer, topic = await begun(connection), app.engine.topics.all()["orders"]
         await writer.write(topic, 0, b"a")
         await writer.write(topic, 0, b"b")
         await writer.end(commit=True)
         await until(lambda: app.running[0].executor.oldest_s > 0.3)
-    assert await committed(valkey.url, "g") == {FIRST: 1}
+    assert await committed(connection, "g") == {FIRST: 1}

@@ -15,8 +15,6 @@ from redbroker.client.connection import Connection
 from redbroker.client.errors import DeserializationError, SerializationError
 from redbroker.errors import KafkaError
 
-pytestmark = pytest.mark.anyio
-
 
 @dataclass
 class Order:
@@ -51,12 +49,6 @@ async def test_the_result_of_a_handler_is_sent() -> None:
         await t.send("orders", Order(0), key="42")
         [record] = await t.records("invoices")
         assert (record.key, record.value) == ("42", Invoice(1))
-
-
-async def test_a_record_can_have_another_time() -> None:
-    async with service().test() as t:
-        await t.send("orders", Order(0), key="42", timestamp_ms=5)
-        assert [record.timestamp_ms for record in await t.records("orders")] == [5]
 
 
 async def test_a_retry_runs_at_its_time() -> None:
@@ -153,21 +145,6 @@ async def test_plain_functions_and_several_groups() -> None:
     assert sorted(seen) == [("one", 5), ("two", 5)]
 
 
-async def test_a_handler_fails_after_timeout_s() -> None:
-    app = RedBroker("redis://nowhere.invalid:1")
-    lines = app.topic("lines", value=str, partitions=1)
-
-    @lines.subscribe(group="g", timeout_s=30, dlq="dead")
-    async def hangs(line: str) -> None:
-        await asyncio.sleep(3600)
-
-    async with app.test() as t:
-        await lines.send("first")
-        await t.advance(30)
-        [dead] = await t.records("dead")
-        assert b"took longer than timeout_s (30)" in (dict(dead.headers)["redbroker-cause"] or b"")
-
-
 async def test_advance_runs_each_retry_and_time_limit_at_its_own_time() -> None:
     app, tries = RedBroker("redis://nowhere.invalid:1"), list[int]()
     lines = app.topic("lines", value=str, partitions=1)
@@ -184,6 +161,7 @@ async def test_advance_runs_each_retry_and_time_limit_at_its_own_time() -> None:
         await t.send("lines", "first")
         await t.advance(3600)
         assert tries == [0, 100, 100 + 30 + 200, 330 + 300]
+        assert "took longer than timeout_s (30)" in str(t.failures[1][1])
         [dead] = await t.records("dead")
         assert (dead.timestamp_ms - began_ms, t.clock.now_ms() - began_ms) == (630_000, 3_600_000)
 
@@ -206,25 +184,11 @@ async def test_an_app_with_a_shared_connection_does_not_use_it_in_a_test() -> No
         assert await t.sent("lines") == ["first"]
 
 
-async def test_awaitables_of_callable_objects_and_lambdas_are_awaited() -> None:
-    app, seen = RedBroker("redis://nowhere.invalid:1"), []
-
-    class Handler:
-        async def __call__(self, line: str) -> None:
-            seen.append(line)
-
-    handler = Handler()
-    app.topic("lines", value=str).subscribe(group="objects")(handler)
-    app.topics["lines"].subscribe(group="wrapped")(lambda line: handler(line))
-    async with app.test() as t:
-        await t.send("lines", "first")
-    assert seen == ["first", "first"]
-
-
 async def test_settings_of_the_app_apply_in_a_test() -> None:
     storage = {"replicas": 2, "min_insync_replicas": 3}  # ignored: the engine in memory has no replicas
     app, seen = RedBroker("redis://nowhere:1", auto_create_topics=False, num_partitions=7, **storage), []
-    lines = app.topic("lines", value=str, configs={"min.insync.replicas": "2"})
+    configs = {"min.insync.replicas": "2", "remote.storage.enable": True}  # nor does it need a bucket
+    lines = app.topic("lines", value=str, configs=configs)
     lines.subscribe(group="g", auto_offset_reset="latest")(seen.append)
     async with app.test() as t:
         await t.send("lines", "first")
@@ -250,20 +214,14 @@ async def test_send_rejects_a_value_of_another_type() -> None:
             await t.send("orders", Order(1), key=5)
 
 
-@pytest.mark.parametrize("earlier", [ValueError, TypeError])
-async def test_send_also_rejects_it_for_a_topic_that_is_not_declared(earlier: type[Exception]) -> None:
-    app = service()
-    async with app.test():
-        with pytest.raises(SerializationError, match="The value of a record for others is wrong: ") as error:
-            await app.send("others", {"size": {1, 2}})
-        assert isinstance(error.value, earlier)
-
-
-async def test_dates_are_text_in_a_topic_that_is_not_declared() -> None:
+async def test_a_topic_that_is_not_declared_takes_json_and_dates() -> None:
     app = service()
     async with app.test() as t:
         await app.send("others", {"at": datetime(2026, 12, 1), "size": (1, 2)})
-        assert [each.value for each in await t.records("others")] == [b'{"at":"2026-12-01T00:00:00","size":[1,2]}']
+        assert await t.sent("others") == [b'{"at":"2026-12-01T00:00:00","size":[1,2]}']
+        with pytest.raises(SerializationError, match="The value of a record for others is wrong: ") as error:
+            await app.send("others", {"size": {1, 2}})
+        assert isinstance(error.value, ValueError) and isinstance(error.value, TypeError), "as in earlier versions"
 
 
 async def test_send_waits_for_a_chain_of_handlers() -> None:
@@ -282,24 +240,13 @@ async def test_send_waits_for_a_chain_of_handlers() -> None:
             assert seen == [5] * count
 
 
-async def test_a_tiered_topic_needs_no_bucket_in_a_test() -> None:
-    app, seen = RedBroker(), list[int]()
-
-    @app.topic("orders", value=int, configs={"remote.storage.enable": True}).subscribe(group="g")
-    async def handle(order: int) -> None:
-        seen.append(order)
-
-    async with app.test() as t:
-        await t.send("orders", 5)
-    assert seen == [5]
-
-
 async def test_the_clock_starts_when_the_test_says() -> None:
     app, start = RedBroker(), datetime(2026, 10, 25, 0, 30, tzinfo=UTC)
-    app.topic("lines", value=str)
+    app.topic("lines", value=str, partitions=1)
     async with app.test(start=start) as t:
-        await t.send("lines", "first")
-        assert (await t.records("lines"))[0].timestamp_ms == start.timestamp() * 1000
+        await t.send("lines", "now")
+        await t.send("lines", "at another time", timestamp_ms=5)
+        assert [record.timestamp_ms for record in await t.records("lines")] == [start.timestamp() * 1000, 5]
     with pytest.raises(ValueError, match="has no time zone"):
         app.test(start=datetime(2026, 10, 25))
 

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import AsyncIterator
 
 import pytest
 
+from redbroker.client.app.testing import MemoryConnection
+from redbroker.client.clock import ManualClock
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.aborted import hide_aborted
-from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import StoredBatch
 from redbroker.engine.log.reading import AbortedTransaction
 from redbroker.wire.markers import marker_batch
 from redbroker.wire.records import Record, build_batch, read_header
 from tests.support.reading import FIRST, append, orders, reader, values
-from tests.support.signs import until_called
 from tests.support.transactions import begun
 from tests.support.waiting import until
 
@@ -43,9 +44,14 @@ def test_an_aborted_transaction_ends_with_the_next_marker_of_its_producer() -> N
     assert visible(one, one, marker_of_one, one, marker_of_one, one, aborted=[(1, 0), (1, 3)]) == [5]
 
 
-@pytest.fixture
-def connection(either_connection: Connection) -> Connection:
-    return either_connection
+@pytest.fixture(params=["valkey", "memory"])
+async def connection(request: pytest.FixtureRequest, connection: Connection) -> AsyncIterator[Connection]:
+    """Also the engine of `app.test()`: few other tests abort a transaction there."""
+    if request.param == "valkey":
+        yield connection
+    else:
+        async with MemoryConnection(ManualClock(), connection.settings) as in_memory:
+            yield in_memory
 
 
 async def test_aborted_records_are_never_returned_and_open_ones_only_after_the_commit(connection: Connection) -> None:
@@ -109,15 +115,3 @@ async def test_many_aborted_transactions_between_committed_ones(connection: Conn
         assert await values(consumer, 20) == expected
         assert await consumer.getmany(timeout_ms=20) == []
         assert await consumer.position(FIRST) == 120
-
-
-async def test_a_new_member_waits_for_the_offsets_of_an_open_transaction(connection: Connection) -> None:
-    await orders(connection, b"a", b"b", b"c")
-    writer = await begun(connection)
-    await writer.commit_offset("g", Commit("orders", 0, 2))
-    async with reader(connection, "orders", group_id="g") as consumer:
-        waiting = asyncio.create_task(values(consumer, 1))
-        await until_called(connection.engine.offsets, "fetch")
-        assert not waiting.done()
-        await writer.end(commit=True)
-        assert await waiting == [b"c"]

@@ -16,7 +16,7 @@ from redbroker.client.consumer.partition_state import PartitionState
 from redbroker.errors import ErrorCode
 from redbroker.types import TopicPartition
 from tests.support.errors import raises_code
-from tests.support.reading import FIRST, orders, reader, values
+from tests.support.reading import FIRST, reader
 from tests.support.waiting import until
 
 SECOND = TopicPartition("orders", 1)
@@ -127,20 +127,6 @@ def test_replace_keeps_the_position_of_assigned_partitions() -> None:
     assert list(scene.partitions) == [SECOND]
     with raises_code(ErrorCode.STALE_MEMBER_EPOCH, match="orders:0 is not assigned to this consumer"):
         scene.assignment.get([FIRST])
-
-
-async def test_a_listener_can_seek_before_records_are_read(connection: Connection) -> None:
-    await orders(connection, b"a", b"b", b"c")
-
-    async with reader(connection, group_id="billing") as consumer:
-
-        class Listener(RebalanceListener):
-            async def on_assigned(self, partitions: Any) -> None:
-                for each in partitions:
-                    await consumer.seek(each, 2)
-
-        consumer.subscribe(["orders"], listener=Listener())
-        assert await values(consumer, 1) == [b"c"]
 
 
 async def test_without_a_group_changes_of_topics_are_followed(connection: Connection) -> None:

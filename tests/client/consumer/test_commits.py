@@ -7,6 +7,7 @@ import contextlib
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -132,21 +133,14 @@ async def test_a_commit_is_retried_after_a_temporary_error(
     connection: Connection, monkeypatch: pytest.MonkeyPatch, code: ErrorCode
 ) -> None:
     await orders(connection, b"a")
-    offsets, attempts = connection.engine.offsets, 0
-    commit = offsets.commit
-
-    async def fail_twice(*arguments: Any, **fields: Any) -> Any:
-        nonlocal attempts
-        attempts += 1
-        if attempts < 3:
-            raise KafkaError(code, "not now")
-        return await commit(*arguments, **fields)
+    offsets, error = connection.engine.offsets, KafkaError(code, "not now")
+    fail_twice = mock.AsyncMock(wraps=offsets.commit, side_effect=[error, error, mock.DEFAULT])
 
     async with reader(connection, "orders", **MANUAL) as consumer:
         assert await values(consumer, 1) == [b"a"]
         monkeypatch.setattr(offsets, "commit", fail_twice)
         await consumer.commit()
-        assert attempts == 3
+        assert fail_twice.await_count == 3
         assert await consumer.committed(FIRST) == {FIRST: OffsetAndMetadata(1, "", 1)}
 
 
@@ -259,16 +253,11 @@ async def test_a_cancelled_commit_may_be_stored_so_the_next_one_is_not_left_out(
 
 async def test_a_permanent_error_is_raised_at_once(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     await orders(connection, b"a")
-    attempts = 0
-
-    async def fail(*arguments: Any, **fields: Any) -> Any:
-        nonlocal attempts
-        attempts += 1
-        raise KafkaError(ErrorCode.GROUP_AUTHORIZATION_FAILED, "no")
+    fail = mock.AsyncMock(side_effect=KafkaError(ErrorCode.GROUP_AUTHORIZATION_FAILED, "no"))
 
     async with reader(connection, "orders", **MANUAL) as consumer:
         assert await values(consumer, 1) == [b"a"]
         monkeypatch.setattr(connection.engine.offsets, "commit", fail)
         with pytest.raises(KafkaError, match="no"):
             await consumer.commit()
-        assert attempts == 1
+        assert fail.await_count == 1

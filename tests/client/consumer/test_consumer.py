@@ -148,6 +148,8 @@ async def test_deleted_records_before_the_position_apply_auto_offset_reset(conne
     await connection.engine.log.trim([(topic, 0, 2)])
     async with reader(connection, auto_offset_reset="none") as consumer:
         consumer.assign([FIRST])
+        consumer.default_to_beginning(FIRST)  # only for the first position
+        assert await values(consumer, 1) == [b"c"]
         await consumer.seek(FIRST, 0)
         with raises_code(ErrorCode.OFFSET_OUT_OF_RANGE, match="auto_offset_reset is none"):
             await consumer.getmany()
@@ -159,26 +161,14 @@ async def test_deleted_records_before_the_position_apply_auto_offset_reset(conne
         assert await values(consumer, 1) == [b"c"]
 
 
-async def test_default_to_beginning_does_not_hide_deleted_records(connection: Connection) -> None:
-    topic = await orders(connection, b"a", b"b")
-    await append(connection, topic, b"c")
-    await connection.engine.log.trim([(topic, 0, 2)])
-    async with reader(connection, auto_offset_reset="none") as consumer:
-        consumer.assign([FIRST])
-        consumer.default_to_beginning(FIRST)
-        assert await values(consumer, 1) == [b"c"]
-        await consumer.seek(FIRST, 0)
-        with pytest.raises(KafkaError, match="auto_offset_reset is none"):
-            await consumer.getmany()
-
-
 async def test_a_record_that_cannot_be_decoded_raises_or_is_skipped(connection: Connection) -> None:
     await orders(connection, b"1", b"x", b"3")
     async with reader(connection, "orders", value_deserializer=int) as consumer:
         assert await values(consumer, 1) == [1]
         for _ in range(2):
-            with raises_code(ErrorCode.CORRUPT_MESSAGE, match="orders:0:1"):
+            with raises_code(ErrorCode.CORRUPT_MESSAGE, "orders:0:1: the deserializer failed with ValueError") as error:
                 await consumer.getmany()
+            assert isinstance(error.value.__cause__, ValueError)
         await consumer.seek(FIRST, 2)
         assert await values(consumer, 1) == [3]
     async with reader(connection, "orders", value_deserializer=int, undecodable="skip") as consumer:
@@ -419,7 +409,7 @@ async def test_no_tasks_remain_after_a_failed_start_or_a_cancelled_close(
     await until(lambda: asyncio.all_tasks() <= before)
 
 
-async def test_a_listener_can_request_the_position_of_new_partitions(connection: Connection) -> None:
+async def test_a_listener_can_request_and_change_the_position_of_new_partitions(connection: Connection) -> None:
     await orders(connection, b"a", b"b")
 
     class Listener(RebalanceListener):

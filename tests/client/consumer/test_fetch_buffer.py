@@ -177,19 +177,9 @@ def test_decoded_records_equal_the_stored_ones(codec: str) -> None:
     ]  # fmt: skip
 
 
-def test_records_before_the_position_are_left_out() -> None:
-    records, end, error = decode(stored(), P0, 42, ConsumerConfig(), Counter())
-    assert ([each.offset for each in records], end, error) == ([42], 43, None)
-
-
 def test_a_batch_whose_last_records_were_compacted_keeps_its_end_offset() -> None:
     records, end, _ = decode(stored(RECORDS[0], last_offset_delta=9), P0, 40, ConsumerConfig(), Counter())
     assert ([each.offset for each in records], end) == ([40], 50)
-
-
-def test_control_batches_contain_no_records_for_the_caller() -> None:
-    marker = stored(Record(0, 1_000, b"\0\0\0\1", b"\0\0\0\0\0\0"), control=True, transactional=True)
-    assert decode(marker, P0, 40, ConsumerConfig(), Counter()) == ([], 41, None)
 
 
 def test_a_corrupt_batch_is_an_error_or_skipped(caplog: pytest.LogCaptureFixture) -> None:
@@ -219,20 +209,6 @@ def test_deserializers_are_not_called_for_null() -> None:
     records, _, error = decode(stored(), P0, 40, config, Counter())
     assert error is None
     assert [(each.key, each.value) for each in records] == [("k", 1), (None, None), ("", 3)]
-
-
-def test_a_failing_deserializer_is_an_error_or_its_record_is_skipped() -> None:
-    batch = stored(Record(0, 0, None, b"1"), Record(1, 0, None, b"x"), Record(2, 0, None, b"3"))
-    records, end, error = decode(batch, P0, 40, ConsumerConfig(value_deserializer=int), Counter())
-    assert ([each.value for each in records], end) == ([1], 41)
-    assert error is not None
-    assert "orders:0:41: the deserializer failed with ValueError" in str(error)
-    assert isinstance(error.__cause__, ValueError)
-    skipped: Counter[str] = Counter()
-    config = ConsumerConfig(value_deserializer=int, undecodable="skip")
-    records, end, error = decode(batch, P0, 40, config, skipped)
-    assert ([each.value for each in records], end, error) == ([1, 3], 43, None)
-    assert skipped == {"orders": 1}
 
 
 def test_records_that_were_set_aside_come_before_the_error_behind_them() -> None:

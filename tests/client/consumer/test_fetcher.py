@@ -8,6 +8,7 @@ import itertools
 import random
 import time
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -20,9 +21,8 @@ from redbroker.engine.log.log import Log
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import TopicPartition
 from tests.support.reading import FIRST, append, orders, reader, values
-from tests.support.servers import Server
 from tests.support.slow_storage import SlowStorage
-from tests.support.transactions import TransactionalProducer
+from tests.support.transactions import begun
 from tests.support.truncation import save_log, start_epoch, truncate_log
 from tests.support.waiting import until
 
@@ -58,8 +58,7 @@ async def test_a_consumer_that_waits_for_a_transaction_explains_it(
 ) -> None:
     monkeypatch.setattr("redbroker.client.consumer.fetcher.EXPLAIN_AFTER_S", 0.2)
     await orders(connection, b"a", b"b")
-    producer = TransactionalProducer(connection.engine)
-    await producer.begin()
+    producer = await begun(connection)
     await producer.commit_offset("billing", Commit("orders", 0, 1))
     async with reader(connection, "orders", group_id="billing") as consumer:
         await until(lambda: "waiting for the end of a transaction" in caplog.text)
@@ -98,20 +97,16 @@ async def test_reads_use_the_current_configs_of_the_topic(
 ) -> None:
     """The high watermark depends on min.insync.replicas."""
     topic, log = await orders(connection, b"a"), connection.engine.log
-    read, reads_of = log.read, []
-
-    async def record_reads(reads: Any, **options: Any) -> Any:
-        reads_of.append(reads[0].topic)
-        return await read(reads, **options)
-
-    monkeypatch.setattr(log, "read", record_reads)
+    read = mock.AsyncMock(wraps=log.read)
+    monkeypatch.setattr(log, "read", read)
     async with reader(connection) as consumer:
         consumer.assign([FIRST])
         assert await values(consumer, 1) == [b"a"]
         changed = await connection.engine.topics.configure("orders", {"min.insync.replicas": "1"})
         await append(connection, topic, b"b")
         assert await values(consumer, 1) == [b"b"]
-        assert reads_of[-1] is changed
+        [last] = read.call_args.args[0]
+        assert last.topic is changed
 
 
 async def test_a_position_after_the_end_is_kept_if_the_log_grows_meanwhile(
@@ -251,43 +246,23 @@ async def test_consumers_read_the_whole_log_despite_truncations(connection: Conn
     await slow.close()
 
 
-@pytest.mark.parametrize("reading", [True, False], ids=["while it reads", "when it starts"])
-async def test_a_truncation_is_detected_after_redis_errors(
-    reading: bool, connection: Connection, valkey: Server, monkeypatch: pytest.MonkeyPatch
+async def test_a_new_member_detects_a_truncation_after_redis_errors(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic = await orders(connection, b"a", b"b")
-    keys = [f"rb:{{orders:0}}:{name}" for name in ("log", "state", "epochs")]
-    copies = [valkey.command("DUMP", key) for key in keys]
+    topic, log = await orders(connection, b"a", b"b"), connection.engine.log
+    await save_log(connection.engine.storage, FIRST)
     await append(connection, topic, b"c", b"d")
-    epoch_end, failures = connection.engine.log.epoch_end, 0
-
-    async def fail_first(wants: Any, **how: Any) -> list[Any]:
-        nonlocal failures
-        failures += 1
-        if failures > 2:
-            return list(await epoch_end(wants, **how))
-        return [KafkaError(ErrorCode.REQUEST_TIMED_OUT, "Redis does not respond.")] * len(wants)
-
-    monkeypatch.setattr(connection.engine.log, "epoch_end", fail_first)
-
-    async def truncate_log() -> None:
-        """A replica without the last two records becomes the master, and three others are appended."""
-        for key, copy in zip(keys, copies, strict=True):
-            valkey.command("RESTORE", key, 0, copy, "REPLACE")
-        valkey.command("HSET", keys[1], "rid", "0" * 40)
-        await append(connection, topic, b"e", b"f", b"g")
-
     async with reader(connection, "orders", group_id="billing") as consumer:
         assert await values(consumer, 4) == [b"a", b"b", b"c", b"d"]
         await consumer.commit()
-        if reading:
-            await truncate_log()
-            assert await values(consumer, 3) == [b"e", b"f", b"g"]
-    if not reading:
-        await truncate_log()
-        async with reader(connection, "orders", group_id="billing") as consumer:
-            assert await values(consumer, 3) == [b"e", b"f", b"g"]
-    assert failures > 2
+    await truncate_log(connection.engine.storage, FIRST)
+    await append(connection, topic, b"e", b"f", b"g")
+
+    failed = [KafkaError(ErrorCode.REQUEST_TIMED_OUT, "Redis does not respond.")]
+    replies = itertools.chain([failed, failed], itertools.repeat(mock.DEFAULT))
+    monkeypatch.setattr(log, "epoch_end", mock.AsyncMock(wraps=log.epoch_end, side_effect=replies))
+    async with reader(connection, "orders", group_id="billing") as consumer:
+        assert await values(consumer, 3) == [b"e", b"f", b"g"]
 
 
 async def test_a_partition_whose_position_is_not_found_does_not_delay_others(

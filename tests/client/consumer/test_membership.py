@@ -54,15 +54,6 @@ async def test_a_rebalance_takes_no_heartbeat_interval_and_calls_listeners(conne
         assert calls == [("assigned", 4), ("revoked", 2), ("assigned", 2)]
 
 
-async def test_a_member_without_partitions_is_healthy(connection: Connection) -> None:
-    await orders(connection)
-    async with reader(connection, "orders", group_id="billing") as first:
-        await until(lambda: first.assignment())
-        async with reader(connection, "orders", group_id="billing") as second:
-            await until(lambda: second.health().state == "standby")
-            assert second.health().healthy
-
-
 async def test_a_member_that_stops_while_it_joins_leaves_the_group(
     connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import subprocess
 import sys
 from collections import Counter
@@ -14,13 +15,9 @@ from redbroker.client.connection import Connection
 from redbroker.client.errors import DeliveryError, Fenced, SerializationError
 from redbroker.client.producer.producer import Producer
 from redbroker.errors import KafkaError
-from tests.support.reading import FIRST, append, orders, reader, values
+from tests.support.reading import FIRST, append, committed, orders, reader, values
 from tests.support.servers import Server
-
-
-@pytest.fixture
-def connection(either_connection: Connection) -> Connection:
-    return either_connection
+from tests.support.waiting import until
 
 
 async def results(connection: Connection, count: int) -> list[bytes]:
@@ -217,15 +214,12 @@ async def test_every_record_has_one_result_though_processes_are_killed(valkey: S
             await append(connection, topic, *numbers[place : place + 50], partition=place // 50 % 4)
 
         async def done(least: int) -> bool:
-            committed = await connection.engine.offsets.fetch("g")
-            return sum(each.offset for each in committed.values()) >= least
+            return sum((await committed(connection, "g")).values()) >= least
 
         members = [subprocess.Popen(command) for _ in range(3)]  # noqa: ASYNC220
         try:
             for member, killed_at in zip(members, (300, 1_500, count), strict=True):
-                async with asyncio.timeout(60):
-                    while not await done(killed_at):  # noqa: ASYNC110
-                        await asyncio.sleep(0.001)
+                await until(functools.partial(done, killed_at), 60)
                 member.kill()
         finally:
             for member in members:

@@ -146,48 +146,32 @@ def test_without_idempotence_a_lost_reply_may_store_a_record_twice() -> None:
     assert sent.offset == 1
 
 
-def test_after_the_delivery_timeout_a_record_fails_and_the_next_ones_are_stored() -> None:
+async def test_after_the_delivery_timeout_a_record_fails_and_the_next_ones_are_stored() -> None:
     log = ScriptedLog([TIMED_OUT] * 10_000)
-
-    async def run() -> list[Any]:
-        late = await deliver(2, state_for(log, delivery_timeout_ms=1))
-        log.script.clear()
-        return [*late, *(await deliver(2, state_for(log)))]
-
-    first, second, third, fourth = asyncio.run(run())
-    for failed in (first, second):
+    for failed in await deliver(2, state_for(log, delivery_timeout_ms=1)):
         assert isinstance(failed, DeliveryError) and failed.code is ErrorCode.REQUEST_TIMED_OUT
         assert "delivery_timeout_ms" in failed.message
-    assert (third.offset, fourth.offset) == (0, 1)
+    log.script.clear()
+    assert [sent.offset for sent in await deliver(2, state_for(log))] == [0, 1]
 
 
-def test_the_record_after_a_failed_one_is_stored_at_once() -> None:
+async def send_three(queue: PartitionQueue) -> None:
+    """Send a, b and c one after another. The log rejects b."""
+    await queue.add(1, None, b"a", (), 34)
+    with pytest.raises(DeliveryError):
+        await queue.add(1, None, b"b", (), 34)
+    await queue.add(1, None, b"c", (), 34)
+
+
+async def test_the_record_after_a_failed_one_is_stored_at_once() -> None:
     log = ScriptedLog([STORED, REJECTED, STORED, REJECTED])
-
-    async def run() -> None:
-        queue = PartitionQueue(state_for(log), TOPIC, 0)
-        await queue.add(1, None, b"a", (), 34)
-        with pytest.raises(DeliveryError):
-            await queue.add(1, None, b"b", (), 34)
-        await queue.add(1, None, b"c", (), 34)
-
-    asyncio.run(run())
+    await send_three(PartitionQueue(state_for(log), TOPIC, 0))
     assert log.records == [b"a", b"c"]
 
 
-def test_after_the_last_epoch_the_queue_uses_a_new_producer_id() -> None:
+async def test_after_the_last_epoch_the_queue_uses_a_new_producer_id() -> None:
     log = ScriptedLog([STORED, REJECTED])
-    state = state_for(log)
-
-    async def run() -> tuple[int, int]:
-        queue = PartitionQueue(state, TOPIC, 0)
-        queue._epoch = 32_767
-        before = queue._producer_id
-        await queue.add(1, None, b"a", (), 34)
-        with pytest.raises(DeliveryError):
-            await queue.add(1, None, b"b", (), 34)
-        await queue.add(1, None, b"c", (), 34)
-        return before, queue._producer_id
-
-    before, after = asyncio.run(run())
-    assert before != after and log.producers[after] == (0, [(0, 0, 1)])
+    queue = PartitionQueue(state_for(log), TOPIC, 0)
+    queue._epoch, before = 32_767, queue._producer_id
+    await send_three(queue)
+    assert queue._producer_id != before and log.producers[queue._producer_id] == (0, [(0, 0, 1)])

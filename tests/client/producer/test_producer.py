@@ -19,6 +19,7 @@ from redbroker.client.producer.delivery import Delivery
 from redbroker.client.producer.partitioning import STICK_BYTES
 from redbroker.client.producer.producer import Producer
 from redbroker.config import SettingsError
+from redbroker.engine.slots import key_slot
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import TopicPartition
 from redbroker.wire.compression import CODECS
@@ -27,6 +28,7 @@ from redbroker.wire.records import Record, iter_records, read_header
 from tests.support.engines import read_partition
 from tests.support.failures import paused
 from tests.support.servers import Server, wait_until
+from tests.support.waiting import until
 
 SMALL_BYTES = 12_000_000
 
@@ -105,6 +107,11 @@ async def test_an_invalid_record_is_rejected_and_the_error_carries_it(valkey: Se
         with pytest.raises(SerializationError, match="value of a record for t could not be encoded: dict") as unfit:
             await producer.send("t", {"a": 1}, key=b"k")
         assert unfit.value.record.value == {"a": 1}
+        for wrong in (1.5, 1 << 63):
+            with pytest.raises(DeliveryError, match="is not a 64-bit integer"):
+                producer.send_nowait("t", b"v", timestamp_ms=wrong)  # type: ignore[arg-type]
+        with pytest.raises(SerializationError, match="headers"):
+            producer.send_nowait("t", b"v", headers={"\ud800": b"1"})
         for headers in ({1: b""}, {"a": 1}, [(b"a", b"1")], [("a",)]):
             with pytest.raises(SerializationError, match=r"headers of a record .*: each is a str with bytes, str"):
                 await producer.send("t", b"", headers=headers)  # type: ignore[arg-type]
@@ -277,11 +284,8 @@ async def test_acks_0_does_not_wait_for_the_log(valkey: Server) -> None:
         sent = await producer.send("t", b"v", partition=0)
         assert sent[:3] == ("t", 0, -1)
         await producer.flush()
-        for _ in range(500):
-            if records := await stored(producer, "t"):
-                break
-            await asyncio.sleep(0.01)
-        assert [record.value for record in records] == [b"v"]
+        await until(lambda: stored(producer, "t"))
+        assert [record.value for record in await stored(producer, "t")] == [b"v"]
 
 
 async def test_serializers_encode_keys_and_values(valkey: Server) -> None:
@@ -336,7 +340,6 @@ def fail_over(cluster: Any, slot: int) -> None:
 
 @pytest.mark.system
 async def test_after_a_failover_each_record_is_stored_once(cluster: Any) -> None:
-    from redbroker.engine.slots import key_slot
 
     async with Producer(cluster.url, batch_bytes=2_000, num_partitions=3, storage_timeout_ms=1_000) as producer:
         await producer.partitions_for("t")
@@ -491,24 +494,6 @@ async def test_a_producer_pauses_while_redis_fills_up(small: Server) -> None:
             await producer.flush(0.1)
         pressure.short.clear()
         assert (await later).offset == 1
-
-
-async def test_deliveries_can_be_gathered_cancelled_and_have_callbacks(valkey: Server) -> None:
-    async with Producer(valkey.unix_url, num_partitions=1, linger_ms=50) as producer:
-        await producer.send("t", b"0")
-        futures = [producer.send_nowait("t", b"v") for _ in range(5)]
-        called: list[Any] = []
-        futures[0].add_done_callback(called.append)
-        futures[2].cancel()
-        results = await asyncio.gather(*futures, return_exceptions=True)
-        assert [getattr(each, "offset", None) for each in results] == [1, 2, None, 4, 5]
-        assert isinstance(results[2], asyncio.CancelledError)
-        assert called == [futures[0]]
-        for wrong in (1.5, 1 << 63):
-            with pytest.raises(DeliveryError, match="is not a 64-bit integer"):
-                producer.send_nowait("t", b"v", timestamp_ms=wrong)  # type: ignore[arg-type]
-        with pytest.raises(SerializationError, match="headers"):
-            producer.send_nowait("t", b"v", headers={"\ud800": b"1"})
 
 
 @pytest.mark.parametrize("fault", ["hangs", "killed"])

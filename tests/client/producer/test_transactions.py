@@ -16,11 +16,6 @@ from tests.support.reading import reader
 from tests.support.servers import Server
 
 
-@pytest.fixture
-def connection(either_connection: Connection) -> Connection:
-    return either_connection
-
-
 async def committed(connection: Connection, *topics: str) -> list[Any]:
     """The values that a consumer with read_committed finds."""
     async with reader(connection, *topics) as consumer:

@@ -7,6 +7,7 @@ import functools
 import logging
 import threading
 import time
+from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
@@ -200,7 +201,6 @@ async def test_functions_that_are_not_async_run_in_threads() -> None:
 
 
 async def test_a_job_does_not_inherit_context_variables() -> None:
-    from contextvars import ContextVar
 
     user, seen = ContextVar("user", default=""), list[str]()
     app = RedBroker()

@@ -139,20 +139,7 @@ async def test_a_compacted_topic_cannot_be_a_queue(valkey: Server) -> None:
             pass
 
 
-async def test_the_lock_of_a_running_job_is_renewed(valkey: Server) -> None:
-    first, second = Service(valkey.url, lock="1s"), Service(valkey.url, lock="1s")
-    first.slow = {1: 2.5}
-    async with first.app:
-        await first.queue.send(1)
-        await until(lambda: first.began)
-        async with second.app:
-            await until(lambda: first.ended)
-            await second.queue.send(2)
-            await until(lambda: (2, 1) in first.began + second.began)
-    assert first.began + second.began == [(1, 1), (2, 1)]
-
-
-async def test_a_clock_that_is_set_back_delays_neither_renewals_nor_retries(
+async def test_locks_are_renewed_and_jobs_retried_even_if_the_clock_is_set_back(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = Service(valkey.url, lock="1s"), Service(valkey.url, lock="1s")
