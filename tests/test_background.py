@@ -6,8 +6,6 @@ import pytest
 
 from redbroker.background import Tasks, first_of
 
-pytestmark = pytest.mark.anyio
-
 
 async def slow_to_stop(ended: list[str]) -> None:
     try:

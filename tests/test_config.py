@@ -16,6 +16,13 @@ def error(**settings: object) -> str:
     return str(raised.value)
 
 
+@pytest.fixture
+def file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
+    """The file with the settings. It does not exist yet."""
+    monkeypatch.setenv("REDBROKER_CONFIG", str(tmp_path / "redbroker.toml"))
+    return tmp_path / "redbroker.toml"
+
+
 def test_a_misspelt_variable_suggests_the_right_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("REDBROKER_STORAGE_ULR", "redis://")
     assert error() == "REDBROKER_STORAGE_ULR is not a setting; did you mean REDBROKER_STORAGE_URL?"
@@ -57,10 +64,8 @@ def test_names_like_those_of_kubernetes_are_rejected(monkeypatch: pytest.MonkeyP
     assert name in error().upper()
 
 
-def test_a_misspelt_line_of_the_file_suggests_the_right_name(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    file = tmp_path / "redbroker.toml"
+def test_a_misspelt_line_of_the_file_suggests_the_right_name(file: Path) -> None:
     file.write_text("prot = 9092\n")
-    monkeypatch.setenv("REDBROKER_CONFIG", str(file))
     assert error() == "prot is not a setting; did you mean port?"
 
 
@@ -68,37 +73,29 @@ def test_a_misspelt_line_of_the_file_suggests_the_right_name(monkeypatch: pytest
     ("content", "reason"),
     [(b"port = \n", "which is not valid TOML: "), (b'rack = "M\xfcnchen"', "which is not UTF-8; fix: ")],
 )
-def test_a_file_that_is_not_toml_is_rejected(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, content: bytes, reason: str
-) -> None:
-    file = tmp_path / "redbroker.toml"
+def test_a_file_that_is_not_toml_is_rejected(file: Path, content: bytes, reason: str) -> None:
     file.write_bytes(content)
-    monkeypatch.setenv("REDBROKER_CONFIG", str(file))
     assert error().startswith(f"REDBROKER_CONFIG names {file}, {reason}")
     assert "; fix: " in error()
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_of_a_windows_editor_is_read(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, encoding: str) -> None:
-    file = tmp_path / "redbroker.toml"
+def test_a_file_of_a_windows_editor_is_read(monkeypatch: pytest.MonkeyPatch, file: Path, encoding: str) -> None:
     file.write_bytes('port = 9093\r\nrack = "München"\r\n'.encode(encoding))
     monkeypatch.setenv("REDBROKER_CONFIG", f'"{file}"\r')
     assert (Settings.load().port, Settings.load().rack) == (9093, "München")
 
 
-def test_names_in_a_file_may_look_like_variables(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    file = tmp_path / "redbroker.toml"
+def test_names_in_a_file_may_look_like_variables(file: Path) -> None:
     file.write_text('REDBROKER_PORT = 9093\nLog-Level = "INFO"\nrack = ""\n')
-    monkeypatch.setenv("REDBROKER_CONFIG", str(file))
     assert Settings.load() == Settings(port=9093, log_level="info")
     file.write_text("[redbroker]\nport = 9093\n")
     assert error().endswith("which has a section; fix: remove the line [redbroker].")
 
 
-def test_a_missing_file_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setenv("REDBROKER_CONFIG", str(tmp_path / "none"))
+def test_a_missing_file_is_reported(file: Path) -> None:
     assert error().endswith("but there is no such file.")
-    monkeypatch.setenv("REDBROKER_CONFIG", str(tmp_path))
+    file.mkdir()
     assert error().endswith("which cannot be read: Is a directory.")
 
 

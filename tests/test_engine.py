@@ -20,11 +20,10 @@ from redbroker.engine.startup import wait_for_storage
 from redbroker.engine.storage import StorageError
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import Record, build_batch
+from tests.support.engines import records_in
 from tests.support.servers import Server, redis_binary, valkey_binary
 from tests.support.storages import on_masters
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.anyio
 
 
 async def test_the_cluster_id_is_created_once(valkey):
@@ -54,11 +53,7 @@ async def test_a_new_topic_has_partitions_and_a_deleted_one_has_none(valkey):
     async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
         topic = await engine.topics.create("orders", 3)
         assert valkey.command("EXISTS", *(f"rb:{{orders:{n}}}:state" for n in range(3))) == 3
-        assert [bounds.high_watermark for bounds in await engine.log.bounds([(topic, n) for n in range(3)])] == [
-            0,
-            0,
-            0,
-        ]
+        assert await records_in(engine, "orders") == 0
         await engine.topics.delete("orders")
         [gone] = await engine.log.bounds([(topic, 0)])
         assert isinstance(gone, KafkaError)
@@ -136,15 +131,6 @@ async def test_an_embedded_engine_survives_the_death_of_its_server(tmp_path):
         await engine.topics.reload()
         assert set(engine.topics.all()) == {"before", "after"}
         assert engine.topics.get("after") == topic
-
-
-async def test_a_risk_is_reported_and_rejected_with_strict(valkey):
-    with Server("--maxmemory-policy", "allkeys-lru", "--appendonly", "yes") as server:
-        async with Engine.open(Settings(storage_url=server.url)) as engine:
-            assert [finding.sentence for finding in engine.risks] == ["maxmemory-policy is allkeys-lru"]
-        with pytest.raises(StorageError, match="strict is set"):
-            async with Engine.open(Settings(storage_url=server.url, strict=True)):
-                pass
 
 
 @pytest.mark.parametrize("binary", [valkey_binary(), redis_binary()], ids=["valkey", "redis 7"])

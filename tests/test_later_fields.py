@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.shares.delayed import Schedule, new_id
@@ -20,8 +18,6 @@ from tests.support.members import Member, enter_together
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import a_batch
-
-pytestmark = pytest.mark.anyio
 
 SETTINGS: dict[str, Any] = {"group_initial_rebalance_delay_ms": 20, "group_share_auto_offset_reset": "earliest"}
 

@@ -5,13 +5,9 @@ from __future__ import annotations
 import pytest
 
 from redbroker.kafka_configs.tables import RULES
-from tests.support.command import command
-from tests.support.servers import Server
+from tests.support.command import as_json, command
 
-
-@pytest.fixture(autouse=True)
-def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
+pytestmark = pytest.mark.usefixtures("storage")
 
 
 def test_broker_configs_apply_to_all_topics() -> None:
@@ -19,22 +15,18 @@ def test_broker_configs_apply_to_all_topics() -> None:
     assert "all have their defaults" in command("config").out
     changed = command("config", "--set", "log.retention.ms=2d", "--format", "json")
     assert changed.json == [{"config": "log.retention.ms", "value": "172800000"}]
-    [row] = [
-        row
-        for row in command("topic", "config", "orders", "--all", "--format", "json").json
-        if row["config"] == "retention.ms"
-    ]
+    [row] = [row for row in as_json("topic", "config", "orders", "--all") if row["config"] == "retention.ms"]
     assert row["value"] == "172800000"
-    assert command("config", "--unset", "log.retention.ms", "--dry-run", "--format", "json").json == []
-    assert command("config", "--format", "json").json == changed.json
-    assert command("config", "--unset", "log.retention.ms", "--format", "json").json == []
+    assert as_json("config", "--unset", "log.retention.ms", "--dry-run") == []
+    assert as_json("config") == changed.json
+    assert as_json("config", "--unset", "log.retention.ms") == []
 
 
 def test_a_group_has_configs_of_its_own() -> None:
     changed = command("config", "--group", "mails", "--set", "consumer.session.timeout.ms=1m", "--format", "json")
     assert changed.json == [{"config": "consumer.session.timeout.ms", "value": "60000"}]
-    assert command("config", "--group", "mails", "--format", "json").json == changed.json
-    assert command("config", "--format", "json").json == []
+    assert as_json("config", "--group", "mails") == changed.json
+    assert as_json("config") == []
 
 
 @pytest.mark.parametrize(
@@ -50,11 +42,11 @@ def test_a_wrong_name_changes_nothing(words: str, reason: str) -> None:
     result = command("config", *words.split())
     assert result.code == 1
     assert reason in result.err
-    assert command("config", "--format", "json").json == []
+    assert as_json("config") == []
 
 
 def stored() -> dict[str, str]:
-    return {row["config"]: row["value"] for row in command("config", "--format", "json").json}
+    return {row["config"]: row["value"] for row in as_json("config")}
 
 
 def test_all_rules_are_shown_with_their_source_whatever_the_settings_of_the_command_are(monkeypatch) -> None:

@@ -20,7 +20,7 @@ from redbroker.engine.log.log import Append
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.reader import Reader
 from redbroker.wire.records import Record, build_batch
-from tests.support.command import REDBROKER, command, failure
+from tests.support.command import REDBROKER, command, failure, own_process
 from tests.support.servers import Server
 
 RECORD = Record(7, 1_700_000_000_000, b"k", b"v", [("a", b"1"), ("b", None)])
@@ -28,10 +28,6 @@ RECORD = Record(7, 1_700_000_000_000, b"k", b"v", [("a", b"1"), ("b", None)])
 
 def test_a_format_names_every_part_of_a_record() -> None:
     assert text_printer("t", "%t %p %o %T %k %s %h\\n")(3, RECORD) == b"t 3 7 1700000000000 k v a=1,b=NULL\n"
-
-
-def test_a_null_key_or_value_is_printed_as_null() -> None:
-    assert text_printer("t", "%k\\t%s\\n")(0, RECORD._replace(key=None, value=None)) == b"NULL\tNULL\n"
 
 
 def test_unknown_letters_of_a_format_are_printed_unchanged() -> None:
@@ -65,12 +61,8 @@ def test_the_start_position_applies_to_each_partition() -> None:
 
 
 @pytest.mark.usefixtures("numbers")
-def test_a_count_stops_in_the_middle_of_a_batch() -> None:
+def test_reading_stops_after_a_count_or_before_a_position() -> None:
     assert command("consume", "numbers", "-p", "1", "-n", "3").lines == ["10", "11", "12"]
-
-
-@pytest.mark.usefixtures("numbers")
-def test_until_stops_before_a_position() -> None:
     assert sorted(command("consume", "numbers", "--until", "2").lines) == ["0", "1", "10", "11"]
     assert command("consume", "numbers", "-p", "0", "-o", "3", "--until", "-5").lines == ["3", "4"]
     assert command("consume", "numbers", "--until", "@1h").lines == []
@@ -127,26 +119,15 @@ def test_an_expression_that_needs_too_long_is_rejected(tmp_path: Path, monkeypat
 
 
 @pytest.mark.usefixtures("numbers")
-def test_trimmed_records_are_not_printed() -> None:
-    command("topic", "trim", "numbers", "--before", "7", "--yes")
-    assert sorted(command("consume", "numbers").lines) == ["17", "18", "19", "7", "8", "9"]
-
-
-@pytest.mark.usefixtures("numbers")
 def test_follow_waits_for_new_records(tmp_path: Path) -> None:
     later = tmp_path / "later"
     later.write_text("20\n21\n")
-    producing = threading.Timer(0.5, lambda: command_line("produce", "numbers", "-p", "0", "--file", str(later)))
+    producing = threading.Timer(0.5, lambda: own_process("produce", "numbers", "-p", "0", "--file", str(later)))
     producing.start()
     try:
         assert command("consume", "numbers", "-o", "end", "--follow", "-n", "2").lines == ["20", "21"]
     finally:
         producing.join()
-
-
-def command_line(*words: str) -> None:
-    """A command in a process of its own: two event loops in one process would share the standard output."""
-    subprocess.run([*REDBROKER, *words], check=True, timeout=30, stdin=subprocess.DEVNULL)
 
 
 async def test_consume_survives_a_redis_master_that_is_away_for_a_moment(

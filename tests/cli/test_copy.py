@@ -10,13 +10,12 @@ import orjson
 import pytest
 
 from redbroker.cli.copy import BatchWriter
-from redbroker.config import Settings
-from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.reader import Reader
 from redbroker.wire.records import Record, build_batch
 from tests.support.command import as_json, command, failure
+from tests.support.engines import engine_on
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
 
@@ -48,7 +47,7 @@ def test_a_log_with_gaps_and_a_batch_cut_by_its_start_is_copied(storage: Server)
     """As compaction and `topic trim` leave it."""
 
     async def fill() -> None:
-        async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
+        async with engine_on(storage) as engine:
             topic = await engine.topics.create("orders", 1)
             for _ in range(9):
                 batch = build_batch(
@@ -68,7 +67,7 @@ def test_a_log_with_gaps_and_a_batch_cut_by_its_start_is_copied(storage: Server)
 
 def test_only_committed_records_are_printed_and_copied(storage: Server) -> None:
     async def fill() -> None:
-        async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
+        async with engine_on(storage) as engine:
             topic = await engine.topics.create("orders", 1)
             producer, other = TransactionalProducer(engine), TransactionalProducer(engine, "other")
             await producer.begin()
@@ -113,7 +112,7 @@ def test_an_interrupted_copy_is_reported(storage: Server, tmp_path: Path, monkey
 async def test_a_batch_without_a_reply_is_stored_once_and_in_order(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, *, stored: bool
 ) -> None:
-    async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+    async with engine_on(valkey) as engine:
         topic = await engine.topics.create("orders", 1)
         append, calls = engine.log.append, 0
 

@@ -9,13 +9,6 @@ from tests.support.command import command
 from tests.support.servers import Server, free_port, started, wait_until
 
 
-def test_a_server_without_persistence_is_a_risk_with_a_fix(valkey: Server) -> None:
-    result = command("doctor", "--storage", valkey.unix_url)
-    assert result.code == 3
-    assert "appendonly is no" in result.out
-    assert "CONFIG SET appendonly yes" in result.out
-
-
 def test_exit_codes_for_a_risk_a_note_and_an_unreachable_server() -> None:
     server = Server("--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "100mb")
     with started([server]):
@@ -107,6 +100,7 @@ def test_the_setting_strict_does_not_stop_the_doctor(valkey: Server, monkeypatch
     result = command("doctor", "--storage", valkey.url)
     assert result.code == 3
     assert "appendonly is no" in result.out
+    assert "CONFIG SET appendonly yes" in result.out
     assert "there are no replicas" in result.out
 
 

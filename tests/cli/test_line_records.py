@@ -24,14 +24,10 @@ def test_the_first_separator_ends_the_key() -> None:
     assert (record.key, record.value) == (b"a", b"b:c")
 
 
-def test_a_line_without_separator_is_rejected_with_its_number() -> None:
-    with pytest.raises(UsageError, match="line 2 has no key separator"):
-        list(lines(key=b":").records([b"a:b", b"ab"]))
-
-
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
+        (b"a:b\nab", "line 2 has no key separator"),
         (b"a:1\n\nb:2", "line 2 is empty"),
         (b"a:NULL", "line 1 has NULL.*--null-marker"),
         (b"NO_HEADERS:a:1", "kafka-console-consumer adds it"),

@@ -8,7 +8,6 @@ import re
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,6 +21,7 @@ from redbroker.broker.listeners import parse_listener
 from redbroker.cli.serve import Signals, note
 from redbroker.engine.slots import key_slot
 from tests.support.clusters import a_cluster
+from tests.support.command import REDBROKER, own_process
 from tests.support.servers import Server
 
 pytestmark = pytest.mark.system
@@ -44,18 +44,18 @@ def test_dev_serves_after_its_ready_line_and_exits_with_code_0(tmp_path: Path) -
 
 
 def test_with_json_logs_every_line_is_json(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "redbroker", "dev", "--port", "0", "--data-dir"]
+    command = [*REDBROKER, "dev", "--port", "0", "--data-dir", tmp_path]
     env = {**os.environ, "REDBROKER_LOG_FORMAT": "json"}
-    worker = subprocess.Popen([*command, tmp_path], env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    worker = subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert worker.stdout
     ready = json.loads(worker.stdout.readline())
     assert (ready["event"], ready["storage"], ready["workers"]) == ("ready", f"embedded:{tmp_path}", 1)
     worker.terminate()
     _, logged = worker.communicate(timeout=20)
     assert [json.loads(line)["event"] for line in logged.splitlines()][-1] == "stopped"
-    failed = subprocess.run([*command, "/dev/null/data"], env=env, capture_output=True, timeout=20)
-    assert failed.returncode == 1
-    [last] = [json.loads(line) for line in failed.stderr.splitlines()]
+    failed = own_process("dev", "--port", "0", "--data-dir", "/dev/null/data", log_format="json")
+    assert failed.code == 1
+    [last] = [json.loads(line) for line in failed.err.splitlines()]
     assert "The data folder /dev/null/data is unusable" in last["event"]
 
 
@@ -68,10 +68,11 @@ def test_the_ready_line_says_if_no_other_machine_can_connect() -> None:
     assert "only from" not in noted("10.0.0.5:9092,advertise=kafka.example.com:9092")
 
 
-def test_ctrl_c_drains_too(tmp_path: Path) -> None:
-    dev = Process("dev", "--port", "0", "--data-dir", str(tmp_path))
+def test_the_ready_line_names_the_bucket_and_ctrl_c_drains_too(tmp_path: Path) -> None:
+    dev = Process("dev", "--port", "0", "--data-dir", str(tmp_path / "data"), "--tier", str(tmp_path / "bucket"))
     dev.running.send_signal(signal.SIGINT)
     assert dev.running.wait(15) == 0
+    assert f"  bucket file://{tmp_path}/bucket  " in dev.ready_line
 
 
 @pytest.mark.parametrize("flag", ["--port", "--http-port"])
@@ -80,14 +81,9 @@ def test_a_port_in_use_is_reported_in_one_sentence(tmp_path: Path, flag: str) ->
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        failed = subprocess.run(
-            [sys.executable, "-m", "redbroker", "dev", "--port", "0", flag, str(port), "--data-dir", str(tmp_path)],
-            capture_output=True,
-            text=True,
-            timeout=30,
-        )
-    assert failed.returncode == 1
-    assert failed.stderr == f"redbroker: port {port} on 127.0.0.1 is in use; fix: choose another with {flag}.\n"
+        failed = own_process("dev", "--port", "0", flag, str(port), "--data-dir", str(tmp_path))
+    assert failed.code == 1
+    assert failed.err == f"redbroker: port {port} on 127.0.0.1 is in use; fix: choose another with {flag}.\n"
 
 
 class OnceItWaits:
@@ -100,14 +96,6 @@ class OnceItWaits:
         if "Waiting up to" in line and not self.line:
             self.line = line
             self.act()
-
-
-def test_the_ready_line_says_which_bucket_is_used(tmp_path: Path) -> None:
-    dev = Process("dev", "--port", "0", "--data-dir", str(tmp_path / "data"), "--tier", str(tmp_path / "bucket"))
-    try:
-        assert f"  bucket file://{tmp_path}/bucket  " in dev.ready_line
-    finally:
-        dev.stop()
 
 
 def test_a_worker_waits_for_its_storage_and_logs_it() -> None:
@@ -147,22 +135,15 @@ def test_a_worker_waits_for_a_storage_that_rejects_writes() -> None:
 
 
 def test_a_worker_without_storage_exits_with_one_sentence() -> None:
-    failed = subprocess.run(
-        [sys.executable, "-m", "redbroker", "worker", "--port", "0", "--storage", "redis://127.0.0.1:1"],
-        capture_output=True,
-        text=True,
-        timeout=30,
-        env={**os.environ, "REDBROKER_STORAGE_START_MS": "300"},
-    )
-    assert failed.returncode == 1
-    *waiting, last = failed.stderr.splitlines()
+    failed = own_process("worker", "--port", "0", "--storage", "redis://127.0.0.1:1", storage_start_ms="300")
+    assert failed.code == 1
+    *waiting, last = failed.err.splitlines()
     assert last.startswith("redbroker: ")
     assert "No Redis master can be reached by storage_url (127.0.0.1:1: Connection refused)" in last
     assert len(waiting) == 1
     assert "storage_start_ms" in waiting[0]
 
 
-@pytest.mark.anyio
 async def test_a_signal_that_also_the_parent_passes_on_does_not_stop_the_drain(monkeypatch: pytest.MonkeyPatch) -> None:
     ready = anyio.Event()
     ready.set()

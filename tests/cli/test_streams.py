@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
 
 from redbroker import RedBroker
-from tests.support.command import REDBROKER, as_json, command, failure
+from tests.support.command import as_json, command, failure, own_process
 from tests.support.notes import noted
 from tests.support.servers import Server
 from tests.support.streams import until_settled
@@ -28,17 +27,11 @@ async def run(storage: str, *, check: bool = False) -> int:
             await app.send("orders", {"user": f"u{number % 5}", "cents": 1}, key=str(number))
         await until_settled(app)
         if check:
-            await asyncio.to_thread(check_running)
+            refused = await asyncio.to_thread(own_process, "streams", "reset", "shop", "--yes")
+            assert refused.code == 1
+            assert "Group shop has 1 member. Fix: stop its processes first." in refused.err
         total: int = await app.query("totals").get("u1")
         return total
-
-
-def check_running() -> None:
-    """In a process of its own, because the app runs in this one."""
-    words = [*REDBROKER, "streams", "reset", "shop", "--yes"]
-    refused = subprocess.run(words, capture_output=True, text=True, timeout=30)
-    assert refused.returncode == 1
-    assert "Group shop has 1 member. Fix: stop its processes first." in refused.stderr
 
 
 def test_an_application_is_shown_and_reset(storage: Server) -> None:

@@ -51,15 +51,8 @@ def test_topics_have_a_size_in_redis_and_one_in_the_bucket(storage: Server) -> N
     orders, visits = as_json("topic", "list", "--sizes")
     assert (orders["records"], visits["bytes"], visits["bucket_bytes"]) == (104, 0, 0)
     assert orders["bytes"] < 5_000 < 100_000 < orders["bucket_bytes"]
-    assert command("topic", "list", "--sizes").lines[0].split() == [
-        "topic",
-        "partitions",
-        "records",
-        "in",
-        "redis",
-        "in",
-        "bucket",
-    ]
+    heading = command("topic", "list", "--sizes").lines[0]
+    assert " ".join(heading.split()) == "topic partitions records in redis in bucket"
     assert "in bucket" in command("topic", "describe", "orders").out
     assert "in bucket" not in command("topic", "describe", "visits").out
 

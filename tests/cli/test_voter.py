@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import re
 import shutil
-import subprocess
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -19,7 +17,7 @@ from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.storage import StorageError
 from tests.support.certificates import Authority
-from tests.support.command import REDBROKER, command
+from tests.support.command import command, own_process
 from tests.support.quorum import COPY_OPTIONS, Quorum, Voter, a_quorum
 from tests.support.servers import Server, free_port, redis_binary, wait_until
 
@@ -138,15 +136,9 @@ def test_a_copied_folder_is_reported(quorum: Quorum, copied_voter: Voter) -> Non
 
 def test_a_voter_starts_only_if_others_cannot_misuse_it(tmp_path: Path) -> None:
     words = ("--host", "0.0.0.0", "--port", str(free_port()), "--data-dir", str(tmp_path))
-    reply = subprocess.run(
-        [*REDBROKER, "voter", *words],
-        env=os.environ | {"REDBROKER_LOG_FORMAT": "json"},
-        capture_output=True,
-        text=True,
-        timeout=20,
-    )
-    assert reply.returncode == 1
-    assert "without a password" in json.loads(reply.stderr)["event"]
+    reply = own_process("voter", *words, log_format="json")
+    assert reply.code == 1
+    assert "without a password" in json.loads(reply.err)["event"]
     for words, sentence in (
         (("--storage", "rediss+voters://a"), "tls_cert_file is not set"),
         (("--storage", "redis://a"), "does not name voters"),

@@ -17,7 +17,7 @@ from examples.clients import Consuming, Producing, create_topic, leaders
 from examples.processes import Process
 from redbroker.cli.worker_processes import STABLE_S, Worker
 from redbroker.config import Settings
-from tests.support.command import REDBROKER
+from tests.support.command import REDBROKER, own_process
 from tests.support.servers import free_port, wait_until
 
 pytestmark = pytest.mark.system
@@ -87,11 +87,9 @@ def test_a_worker_that_keeps_dying_waits_longer_each_time() -> None:
 
 
 def test_dev_does_not_ignore_the_number_of_workers(tmp_path: Path) -> None:
-    command = [*REDBROKER, "dev", "--port", "0", "--data-dir", str(tmp_path)]
-    env = {**os.environ, "REDBROKER_WORKERS": "3"}
-    failed = subprocess.run(command, capture_output=True, text=True, timeout=30, env=env)
-    assert failed.returncode == 2
-    assert f"fix: unset it, or run `redbroker worker --storage embedded:{tmp_path}`." in failed.stderr
+    failed = own_process("dev", "--port", "0", "--data-dir", str(tmp_path), workers="3")
+    assert failed.code == 2
+    assert f"fix: unset it, or run `redbroker worker --storage embedded:{tmp_path}`." in failed.err
 
 
 def test_ctrl_c_lets_every_worker_drain_and_none_outlives_its_parent(tmp_path: Path) -> None:
@@ -115,11 +113,9 @@ def test_ctrl_c_lets_every_worker_drain_and_none_outlives_its_parent(tmp_path: P
 
 def test_a_worker_that_cannot_start_ends_the_command_with_one_sentence() -> None:
     def fails(*words: str, port: int) -> str:
-        command = [*REDBROKER, "worker", "--workers", "2", "--port", str(port), *words]
-        env = {**os.environ, "REDBROKER_STORAGE_START_MS": "0"}
-        failed = subprocess.run(command, capture_output=True, text=True, timeout=30, env=env)
-        assert failed.returncode == 1
-        [sentence] = [line for line in failed.stderr.splitlines() if line.startswith("redbroker:")]
+        failed = own_process("worker", "--workers", "2", "--port", str(port), *words, storage_start_ms="0")
+        assert failed.code == 1
+        [sentence] = [line for line in failed.err.splitlines() if line.startswith("redbroker:")]
         return sentence
 
     port = free_port()

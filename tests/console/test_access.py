@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import http.server
 import re
 import threading
@@ -119,34 +120,23 @@ async def test_every_change_is_in_the_audit_log(caplog: pytest.LogCaptureFixture
     assert lines[0]["topic"] == "orders"
 
 
-def test_a_visitor_sees_what_the_acls_allow(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
-    with running_console(valkey.url, secret="s", acls=True) as site:
-
-        def get(path: str, secret: str = "s") -> httpx.Response:
-            headers = {
-                name.decode(): value.decode() for name, value in visitor_headers(secret, "User:alice", "10.0.0.7")
-            }
-            return site.get(path, headers=headers)
-
-        async def fill(connection: Connection) -> None:
-            async with Admin(connection) as admin:
-                await admin.create_topic("orders", 1)
-                await admin.create_topic("salaries", 1)
-
-        site.run(fill)
-        assert get("/topics/orders").status_code == 403
-        site.run(lambda connection: allow(connection, "orders", ResourceType.TOPIC, Operation.READ))
-        wait_until(lambda: get("/topics/orders").status_code == 200)
-        tabs = re.findall('href="/topics/orders([^"]*)"', get("/topics/orders").text)
-        assert tabs == ["", "/partitions", "/keys", "/groups"], "no tab leads to an error"
-        page = get("/topics").text
-        assert "orders" in page
-        assert "salaries" not in page
-        assert 'href="/login?not=alice"' in page
-        denied = get("/topics/salaries")
-        assert denied.status_code == 403
-        assert "redbroker acl add alice -o describe --topic salaries" in denied.text
-        assert get("/topics", "wrong").status_code == 403
+def test_a_visitor_sees_what_the_acls_allow(guarded: Site, caplog: pytest.LogCaptureFixture) -> None:
+    get = functools.partial(as_alice, guarded, "GET")
+    guarded.run(lambda connection: connection.engine.topics.create("orders", 1))
+    guarded.run(lambda connection: connection.engine.topics.create("salaries", 1))
+    assert get("/topics/orders").status_code == 403
+    guarded.run(lambda connection: allow(connection, "orders", ResourceType.TOPIC, Operation.READ))
+    wait_until(lambda: get("/topics/orders").status_code == 200)
+    tabs = re.findall('href="/topics/orders([^"]*)"', get("/topics/orders").text)
+    assert tabs == ["", "/partitions", "/keys", "/groups"], "no tab leads to an error"
+    page = get("/topics").text
+    assert "orders" in page
+    assert "salaries" not in page
+    assert 'href="/login?not=alice"' in page
+    denied = get("/topics/salaries")
+    assert denied.status_code == 403
+    assert "redbroker acl add alice -o describe --topic salaries" in denied.text
+    assert guarded.get("/topics", headers=visitor_headers("wrong", "User:alice", "10.0.0.7")).status_code == 403
     lines = [each.message for each in caplog.records if each.name == "redbroker.audit"]
     assert any('"event":"denied","principal":"User:alice","host":"10.0.0.7"' in line for line in lines)
 

@@ -8,20 +8,12 @@ from typing import Any
 import pytest
 
 from redbroker import Admin, Connection, Producer
+from redbroker.client.clock import ManualClock
 from redbroker.console import history
 from redbroker.console.history import History, Series
 from redbroker.engine.groups.offsets import Commit
 from tests.support.console import Site
 from tests.support.servers import Server, wait_until
-
-
-class Clock:
-    """A clock that moves only when a test moves it."""
-
-    now_s = 1_000.0
-
-    def __call__(self) -> float:
-        return self.now_s
 
 
 async def send(connection: Connection, topic: str, count: int) -> None:
@@ -32,13 +24,13 @@ async def send(connection: Connection, topic: str, count: int) -> None:
 async def test_rates_and_lag_come_from_the_difference_of_samples(valkey: Server) -> None:
     async with Connection(valkey.url) as connection, Admin(connection) as admin:
         await admin.create_topic("orders", 2)
-        clock = Clock()
-        seen = History(connection.engine, clock)
+        clock = ManualClock(1_000_000)
+        seen = History(connection.engine, clock.now_s)
         await seen.refresh()
         assert seen.rate("orders") is None
         await send(connection, "orders", 60)
         await connection.engine.offsets.commit("billing", [Commit("orders", 0, 10)])
-        clock.now_s += 10
+        clock.advance(10)
         await seen.refresh()
         assert (seen.rate("orders"), seen.rates("orders")) == (6.0, [3.0, 3.0])
         assert seen.traffic("orders") == seen.traffic() == [(1_010.0, 6.0)]
@@ -50,7 +42,7 @@ async def test_rates_and_lag_come_from_the_difference_of_samples(valkey: Server)
 
         await admin.delete_topic("orders")
         await admin.create_topic("orders", 2)
-        clock.now_s += 10
+        clock.advance(10)
         await seen.refresh()
         assert seen.rate("orders") is None  # its offsets began again
 
@@ -59,12 +51,12 @@ async def test_while_redis_is_silent_there_is_a_gap() -> None:
     with Server() as server:
         async with Connection(server.url, storage_timeout_ms=300) as connection, Admin(connection) as admin:
             await admin.create_topic("orders", 2)
-            clock = Clock()
-            seen = History(connection.engine, clock)
+            clock = ManualClock(1_000_000)
+            seen = History(connection.engine, clock.now_s)
             for silent in (False, False, True, False, False):
                 if silent:
                     server.stop()
-                clock.now_s += 10
+                clock.advance(10)
                 await seen.refresh()
                 server.cont()
             assert [rate for _, rate in seen.traffic("orders")] == [0, None, None, 0]
@@ -73,11 +65,11 @@ async def test_while_redis_is_silent_there_is_a_gap() -> None:
 
 async def test_an_expensive_sample_delays_the_next_one(valkey: Server) -> None:
     async with Connection(valkey.url) as connection:
-        clock, cpu = Clock(), iter(range(100))
-        seen = History(connection.engine, clock, lambda: next(cpu))  # each sample takes a second
+        clock, cpu = ManualClock(), iter(range(100))
+        seen = History(connection.engine, clock.now_s, lambda: next(cpu))  # each sample takes a second
         await seen.refresh()
         for after_s, samples in ((1, 1), (48, 1), (2, 2)):
-            clock.now_s += after_s
+            clock.advance(after_s)
             await seen.refresh()
             assert len(seen.lag("x")) == samples
 

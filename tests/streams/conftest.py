@@ -1,13 +1,24 @@
-"""An app for the topology of a test."""
+"""An app for the topology of a test, and an engine for its tasks."""
 
 from __future__ import annotations
+
+from collections.abc import AsyncIterator
 
 import pytest
 
 from redbroker import RedBroker
+from redbroker.config import Settings
+from redbroker.engine import Engine
 
 
 @pytest.fixture
 def app() -> RedBroker:
     """An app without any stream yet. `app.test()` runs it in memory."""
     return RedBroker(application_id="test")
+
+
+@pytest.fixture
+async def engine() -> AsyncIterator[Engine]:
+    """An empty engine in memory, whose clock stands still."""
+    async with Engine.in_memory(Settings(), lambda: 0) as opened:
+        yield opened

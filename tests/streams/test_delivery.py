@@ -7,12 +7,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.errors import KafkaError
 from redbroker.streams.delivery import Delivery, TopicMissing
 from redbroker.wire.records import Record, build_batch, iter_records
-from tests.support.engines import read_partition
+from tests.support.engines import engine_on, read_partition, records_in
 from tests.support.failures import configured
 from tests.support.servers import Server
 from tests.support.signs import until_called
@@ -22,7 +21,7 @@ PRODUCER = 1 << 62
 
 @pytest.fixture
 async def engine(valkey: Server) -> AsyncIterator[Engine]:
-    async with Engine.open(Settings(storage_url=valkey.url)) as opened:
+    async with engine_on(valkey) as opened:
         await opened.topics.create("out", 1)
         yield opened
 
@@ -119,7 +118,4 @@ async def test_the_outbox_creates_topics_that_no_app_declares(engine: Engine) ->
     delivery = Delivery(engine)
     await delivery.begin([b"new 0 " + batch(0, 2)])
     await delivery.finish()
-    topic = engine.topics.all()["new"]
-    [bounds] = await engine.log.bounds([(topic, 0)])
-    assert not isinstance(bounds, KafkaError)
-    assert bounds.log_end_offset == 3
+    assert await records_in(engine, "new") == 3

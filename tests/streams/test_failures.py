@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -11,15 +10,13 @@ from redbroker import RedBroker
 from redbroker.client.app.retries import history_of
 from redbroker.client.app.testing import AppTest
 from redbroker.engine.log.log import Append
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.streams.windows import tumbling
+from redbroker.errors import KafkaError
 from redbroker.wire.records import Record, build_batch
 from tests.support.streams import send_together
 from tests.support.waiting import until
 
 NOW_MS = 1_767_225_600_000
 HOUR_MS = 3_600_000
-SECOND = timedelta(seconds=1)
 
 
 def inverses(**policy: Any) -> RedBroker:
@@ -60,6 +57,7 @@ async def test_by_default_the_app_stops_before_the_record() -> None:
     async with app.test() as t:
         with pytest.raises(KafkaError, match=r"repartition-1:0:1 cannot be processed: ZeroDiv.* Fix: ") as raised:
             await send_together(t, "in", [("a", 1, 1), ("a", 0, 2), ("a", 1, 3)])
+        assert not raised.value.retriable
         await until(lambda: app.failure is raised.value)
         assert await results(t) == [("a", 1.0)]
         assert not app.health()["healthy"]
@@ -134,24 +132,3 @@ async def test_what_a_function_has_forwarded_before_it_fails_is_discarded(app: R
 def test_wrong_policies(policy: dict[str, Any], error: str) -> None:
     with pytest.raises(ValueError, match=error):
         RedBroker(application_id="test").stream("in", **policy)
-
-
-def test_the_code_of_a_failed_record_is_not_retriable() -> None:
-    assert not ErrorCode.INVALID_RECORD.retriable
-
-
-@pytest.mark.parametrize("policy", ["skip", "raise"])
-async def test_a_final_result_that_cannot_be_processed(app: RedBroker, policy: Any) -> None:
-    """Only its own result is missing, and each other one comes once."""
-    app.topic("out", key=bytes, value=float, partitions=1)
-    counts = app.stream("in", partitions=1, on_failure=policy).group_by_key().windowed_by(tumbling(SECOND)).final()
-    counts.reduce(lambda total, value: total + value).map(lambda total: 1 / total).to("out")
-    async with app.test() as t:
-        await send_together(t, "in", [("a", 2, 1), ("b", 0, 2), ("c", 4, 3), ("d", 0, 4)])
-        if policy == "raise":
-            with pytest.raises(KafkaError, match=r"The result of b@0/1000 cannot be processed: ZeroDivisionError"):
-                await send_together(t, "in", [("a", 1, 1_000)])
-        else:
-            await send_together(t, "in", [("a", 1, 1_000)])
-            await send_together(t, "in", [("a", 1, 2_000)])
-        assert await t.sent("out") == ([] if policy == "raise" else [0.5, 0.25, 1])

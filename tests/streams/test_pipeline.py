@@ -56,13 +56,16 @@ async def test_only_what_fails_is_skipped(app: RedBroker, make: Any, together: b
     async with app.test() as t:
         for some in [records + last] if together else [records, last]:
             await send_together(t, "in", some)
-        found = {record.key.partition(b"@")[0].decode() for record in await t.records("out")}
-    assert found - {"end"} == {*KEYS} - {"k30"}
+        await send_together(t, "in", [("k30", 1, 30)])  # no result comes again
+        found = sorted(await t.sent("out"))
+    assert found == [key.encode() for key in ["end", *KEYS] if key != "k30"]
 
 
-@pytest.mark.parametrize("make", [final_results, timers])
-async def test_the_app_stops_by_default(app: RedBroker, make: Any) -> None:
+@pytest.mark.parametrize(("make", "failed"), [(final_results, "The result of k30@0/10 "), (timers, "")])
+async def test_the_app_stops_by_default(app: RedBroker, make: Any, failed: str) -> None:
     make(app.stream("in", partitions=1)).to("out")
-    with pytest.raises(KafkaError, match="cannot be processed: ValueError: k30 is wrong"):
-        async with app.test() as t:
-            await send_together(t, "in", [("k30", 1, 1), ("end", 1, 10)])
+    async with app.test() as t:
+        await send_together(t, "in", [(key, 1, 1) for key in ("k29", "k30")])
+        with pytest.raises(KafkaError, match=f"{failed}cannot be processed: ValueError: k30 is wrong"):
+            await send_together(t, "in", [("end", 1, 10)])
+        assert await t.sent("out") == []

@@ -12,6 +12,7 @@ import pytest
 
 from redbroker import RedBroker
 from redbroker.streams.operators import foreign_key
+from tests.support.engines import records_in
 from tests.support.servers import Server
 from tests.support.streams import send_together, until_settled
 
@@ -71,7 +72,7 @@ async def test_a_crash_while_a_change_is_sent_repeats_nothing(valkey: Server, mo
         await until_settled(app)
         await asyncio.gather(*(app.send("orders", {"by": "c0"}, key=f"o{number}") for number in range(50)))
         await until_settled(app)
-        assert await count(app, "named") == 50
+        assert await records_in(app.engine, "named") == 50
     advance = foreign_key.Referenced.advance
 
     async def fail(self: Any, now_ms: int) -> bool:
@@ -87,7 +88,7 @@ async def test_a_crash_while_a_change_is_sent_repeats_nothing(valkey: Server, mo
                 await until_settled(app)
     async with shop(valkey.url) as app:
         await until_settled(app)
-        assert await count(app, "named") == 100
+        assert await records_in(app.engine, "named") == 100
         assert await rows(app, "cities") == {"Rome": 0, "Oslo": 50}
 
 
@@ -103,13 +104,6 @@ async def test_a_record_that_fails_does_not_hide_the_rest_of_a_change(monkeypatc
         await send_together(t, "orders", [(f"o{number}", f"c{number % 2}", 0) for number in range(80)])
         await send_together(t, "customers", [("c0", "Oslo", 1), ("c1", "Lima", 1), ("c2", {"no": "text"}, 1)])
         assert await rows(app, "cities") == {f"o{number}": ["OSLO", "LIMA"][number % 2] for number in range(80)}
-
-
-async def count(app: RedBroker, topic: str) -> int:
-    """How many records a topic has."""
-    found = app.connection.engine.topics.all()[topic]
-    bounds = await app.connection.engine.log.bounds([(found, number) for number in range(found.partitions)])
-    return sum(each.log_end_offset for each in bounds if not isinstance(each, Exception))
 
 
 async def test_tasks_do_not_wait_for_themselves() -> None:

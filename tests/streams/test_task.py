@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from typing import Any
 
 import pytest
 
-from redbroker import Connection, KafkaError, RedBroker
+from redbroker import KafkaError, RedBroker
 from redbroker.streams import batch_size
 from redbroker.streams.task import Task
+from tests.support.engines import records_in
+from tests.support.reading import reader, records
 from tests.support.servers import Server
 from tests.support.streams import send_together, until_settled
 
 WORDS = ["a b a", "b a", "c c b a", "d", "a a"]
 
 
-def word_count(storage: str | Connection | None = None) -> RedBroker:
+def word_count(storage: str) -> RedBroker:
     app = RedBroker(storage, application_id="words")
     lines = app.stream("lines", partitions=3)
     app.topic("counts", key=str, value=int, partitions=2)
@@ -26,28 +27,16 @@ def word_count(storage: str | Connection | None = None) -> RedBroker:
     return app
 
 
-def last(records: list[Any]) -> dict[str, int]:
-    return {record.key: record.value for record in records}
-
-
-async def test_words_are_counted_without_a_server() -> None:
-    async with word_count().test() as t:
-        for number, line in enumerate(WORDS):
-            await t.send("lines", line, key=str(number))
-        assert last(await t.records("counts")) == Counter(" ".join(WORDS).split())
-        assert len(await t.records("counts")) == len(" ".join(WORDS).split())  # each record changes the table
-
-
 async def test_words_are_counted_and_the_next_process_continues(valkey: Server) -> None:
     for run in range(1, 4):
-        app = word_count(valkey.url)
-        async with app:
+        async with word_count(valkey.url) as app:
             for number, line in enumerate(WORDS):
                 await app.send("lines", line, key=str(number))
             await until_settled(app)
-            topic = app.connection.engine.topics.all()["counts"]
-            bounds = await app.connection.engine.log.bounds([(topic, 0), (topic, 1)])
-            assert sum(each.log_end_offset for each in bounds) == run * 12  # type: ignore[union-attr]
+            async with reader(app.connection, "counts") as consumer:
+                counts = {record.key.decode(): int(record.value) for record in await records(consumer, run * 12)}
+            assert counts == Counter(run * " ".join(WORDS).split())
+            assert await records_in(app.engine, "counts") == run * 12  # each word changes the table
 
 
 async def test_commits_with_large_state_have_few_records(monkeypatch: pytest.MonkeyPatch) -> None:

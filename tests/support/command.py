@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import io
+import os
+import subprocess
 import sys
 from typing import Any, NamedTuple
 
@@ -52,6 +54,15 @@ def command(*words: str) -> Result:
         except SystemExit as left:
             code = left.code if isinstance(left.code, int) else 0
     return Result(code, out.text(), err.text())
+
+
+def own_process(*words: str, **settings: str) -> Result:
+    """Run a command line in a process of its own, with these settings in its environment."""
+    env = os.environ | {f"REDBROKER_{name.upper()}": value for name, value in settings.items()}
+    done = subprocess.run(
+        [*REDBROKER, *words], env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=30, check=False
+    )
+    return Result(done.returncode, done.stdout, done.stderr)
 
 
 def as_json(*words: str) -> Any:

@@ -23,7 +23,7 @@ def joined(app: RedBroker, **arguments: Any) -> Stream:
     return app.stream("orders").join(users, lambda order, user: [order, user], **arguments)
 
 
-async def test_records_wait_for_late_changes_of_the_table() -> None:
+async def test_records_wait_for_late_changes_of_the_table(app: RedBroker, engine: Engine) -> None:
     """Each step sends one record to a topic: key a, a value and a time."""
     steps: list[tuple[str, str, int, list[Any]]] = [
         ("users", "Ann", 0, []),
@@ -35,15 +35,13 @@ async def test_records_wait_for_late_changes_of_the_table() -> None:
         ("orders", "4", 4, [("a", ["4", "Ann"], 4)]),  # later than the grace: at once
         ("users", "Eve", 30, [("a", ["2", "Bob"], 12), ("a", ["3", None], 15)]),
     ]
-    app = RedBroker(application_id="app")
-    async with Engine.in_memory(Settings(), lambda: 0) as engine:
-        driver = Driver(engine, app, joined(app, grace=timedelta(milliseconds=5), how="left"))
-        for place, (topic, value, time_ms, expected) in enumerate(steps):
-            if place % 3 == 0:  # another process continues
-                await driver.start()
-            assert await driver.send(topic, [("a", value, time_ms)]) == expected, place
-            if place % 3 == 2:
-                await driver.commit()
+    driver = Driver(engine, app, joined(app, grace=timedelta(milliseconds=5), how="left"))
+    for place, (topic, value, time_ms, expected) in enumerate(steps):
+        if place % 3 == 0:  # another process continues
+            await driver.start()
+        assert await driver.send(topic, [("a", value, time_ms)]) == expected, place
+        if place % 3 == 2:
+            await driver.commit()
 
 
 async def test_changes_after_the_grace_are_too_late_in_every_batch() -> None:
@@ -59,17 +57,15 @@ async def test_changes_after_the_grace_are_too_late_in_every_batch() -> None:
             assert list(chain.from_iterable(results)) == [("a", [1, "Ann"], 10)]
 
 
-async def test_deleted_rows_leave_nothing_when_their_history_has_passed() -> None:
-    app = RedBroker(application_id="app")
-    async with Engine.in_memory(Settings(), lambda: 0) as engine:
-        driver = Driver(engine, app, joined(app))
-        await driver.start()
-        await driver.send("users", [("a", "Ann", 0), ("a", None, 5)])
-        assert await driver.send("orders", [("a", 1, 4), ("a", 2, 5)]) == [("a", [1, "Ann"], 4)]
-        history = driver._tasks["users"].store("users-history")
-        assert history.get(b"=a") is not None
-        await driver.send("orders", [("b", 3, 5 + 3_600_000)])
-        assert history.get(b"=a") is None
+async def test_deleted_rows_leave_nothing_when_their_history_has_passed(app: RedBroker, engine: Engine) -> None:
+    driver = Driver(engine, app, joined(app))
+    await driver.start()
+    await driver.send("users", [("a", "Ann", 0), ("a", None, 5)])
+    assert await driver.send("orders", [("a", 1, 4), ("a", 2, 5)]) == [("a", [1, "Ann"], 4)]
+    history = driver._tasks["users"].store("users-history")
+    assert history.get(b"=a") is not None
+    await driver.send("orders", [("b", 3, 5 + 3_600_000)])
+    assert history.get(b"=a") is None
 
 
 async def test_a_grace_needs_earlier_rows() -> None:
