@@ -169,6 +169,7 @@ async def test_a_record_that_cannot_be_decoded_raises_or_is_skipped(connection: 
             with raises_code(ErrorCode.CORRUPT_MESSAGE, "orders:0:1: the deserializer failed with ValueError") as error:
                 await consumer.getmany()
             assert isinstance(error.value.__cause__, ValueError)
+        assert await consumer.position(FIRST) == 1
         await consumer.seek(FIRST, 2)
         assert await values(consumer, 1) == [3]
     async with reader(connection, "orders", value_deserializer=int, undecodable="skip") as consumer:
