@@ -27,14 +27,25 @@ from redbroker.cli.shared import (
     user_name,
     with_engine,
 )
-from redbroker.errors import KafkaError, UsageError
+from redbroker.errors import KafkaError, UsageError, did_you_mean
 from redbroker.logs import printable
 from redbroker.operations.wording import counted
+from redbroker.security.acls import (
+    ANY_HOST,
+    ANY_NAME,
+    CLUSTER_NAME,
+    AclBinding,
+    AclFilter,
+    Operation,
+    PatternType,
+    Permission,
+    ResourceType,
+    unpack_acls,
+)
 from redbroker.security.users import users_of
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.security.acls import AclBinding, AclFilter, Operation, PatternType, ResourceType
 
 app = typer.Typer(no_args_is_help=True, help="Show and change what users may do.")
 
@@ -117,8 +128,6 @@ def list_acls(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """List the ACLs: all, or those that apply to a user, a topic or another resource."""
-    from redbroker.security.acls import PatternType
-
     resources = resources_of(topic, group, transactional_id, cluster)
     applying = [
         (kind, PatternType.MATCH if pattern_type is PatternType.LITERAL else pattern_type, name)
@@ -175,11 +184,7 @@ def remove(
     if not acls or (dry_run and output is Format.JSON):
         return
     if confirm(f"remove {counted(len(acls), 'ACL')}", yes=yes, dry_run=dry_run):
-
-        async def work(engine: Engine) -> None:
-            await engine.security.change(acls={acl.pack(): None for acl in acls})
-
-        with_engine(settings, work)
+        with_engine(settings, lambda engine: engine.security.change(acls={acl.pack(): None for acl in acls}))
         if output is Format.JSON:
             print_acls(acls, output, "")
         else:
@@ -199,13 +204,11 @@ def is_doubtful(name: str) -> bool:
     return False
 
 
-Resource = tuple["ResourceType", "PatternType", str]
+Resource = tuple[ResourceType, PatternType, str]
 
 
 def resources_of(topics: list[str], groups: list[str], transactional_ids: list[str], cluster: bool) -> list[Resource]:
     """Return the type, pattern type and name of each resource on the command line."""
-    from redbroker.security.acls import CLUSTER_NAME, PatternType, ResourceType
-
     named = {
         ResourceType.TOPIC: topics,
         ResourceType.GROUP: groups,
@@ -224,7 +227,6 @@ def resources_of(topics: list[str], groups: list[str], transactional_ids: list[s
 def check_resource(kind: ResourceType, pattern: PatternType, name: str) -> None:
     """Raise `UsageError` if no resource can have such a name. Kafka stores these ACLs, but they never apply."""
     from redbroker.engine.cluster.topic import check_name
-    from redbroker.security.acls import ANY_NAME, PatternType, ResourceType
 
     if name == ANY_NAME and pattern is PatternType.LITERAL:
         return
@@ -250,8 +252,6 @@ def wanted_acls(
     deny: bool,
 ) -> list[AclBinding]:  # fmt: skip
     """Return the ACLs that the command line describes, or raise `UsageError`."""
-    from redbroker.security.acls import ANY_HOST, AclBinding, Operation, Permission, ResourceType
-
     kinds = {kind for kind, _, _ in resources}
     if not resources:
         raise UsageError("name what the user may use, for example --topic orders")
@@ -283,9 +283,6 @@ def wanted_acls(
 
 def operation_named(word: str) -> Operation:
     """Return the operation of a name like `describe-configs` or `DescribeConfigs`."""
-    from redbroker.errors import did_you_mean
-    from redbroker.security.acls import Operation
-
     known = {each.name.lower().replace("_", ""): each for each in Operation if each is not Operation.ANY}
     found = known.get(word.lower().replace("-", "").replace("_", ""))
     if found is None:
@@ -298,7 +295,6 @@ def operation_named(word: str) -> Operation:
 def useless(acl: AclBinding) -> str | None:
     """Return a sentence if no API checks this operation on this type of resource."""
     from redbroker.broker.authorizer import Right
-    from redbroker.security.acls import Operation
 
     checked = {right.operation for right in Right if right.resource_type is acl.resource_type} | {Operation.ALL}
     if acl.operation in checked:
@@ -309,16 +305,12 @@ def useless(acl: AclBinding) -> str | None:
 
 def filters_of(user: str | None, resources: Iterable[Resource]) -> list[AclFilter]:
     """Return filters that select the ACLs of a user (None: all users) for these resources (none: all resources)."""
-    from redbroker.security.acls import AclFilter
-
     principal = principal_of(user) if user else None
     return [AclFilter(*resource, principal=principal) for resource in resources] or [AclFilter(principal=principal)]
 
 
 async def selected(engine: Engine, filters: list[AclFilter]) -> list[AclBinding]:
     """Return the stored ACLs that a filter matches."""
-    from redbroker.security.acls import unpack_acls
-
     await engine.security.load()
     acls = unpack_acls(engine.security.acls).values()
     return [acl for acl in acls if acl and any(each.matches(acl) for each in filters)]
@@ -330,8 +322,6 @@ def kind_name(kind: ResourceType) -> str:
 
 def print_acls(acls: list[AclBinding], output: Format, nothing: str) -> None:
     """Print a JSON object for each ACL, or a table with a row for each user, resource and host."""
-    from redbroker.security.acls import PatternType
-
     acls = sorted(acls, key=lambda acl: (acl.principal, acl.resource_type, acl.name, acl.host, acl.permission, acl))
     if output is Format.JSON:
         print_json([{name: getattr(value, "name", value) for name, value in acl._asdict().items()} for acl in acls])

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from redbroker.cli.output import print_json
+from redbroker.cli.output import print_result
 from redbroker.cli.running import run, settings_for
 from redbroker.cli.shared import Format, FormatOption, log_change
 from redbroker.errors import UsageError
@@ -68,7 +68,4 @@ def command(
         state = run(adoption.adopt(old, new, copies_min))
         text = NEXT.format(voters=storage_name(voters_url))
     log_change(old if back else new, "adopt", step="finish" if finish else "back" if back else "begin")
-    if output is Format.JSON:
-        print_json({"cluster_id": state.cluster_id, "elections_by_redis": state.elections_by_redis})
-    else:
-        print(text)
+    print_result(output, text, {"cluster_id": state.cluster_id, "elections_by_redis": state.elections_by_redis})

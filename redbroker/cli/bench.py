@@ -14,6 +14,7 @@ import typer
 from redbroker.cli.output import progress, show
 from redbroker.cli.running import connection_for, run, settings_for
 from redbroker.cli.shared import Format, FormatOption, StorageOption
+from redbroker.operations.positions import Position, resolve
 from redbroker.operations.wording import size
 
 if TYPE_CHECKING:
@@ -55,7 +56,6 @@ async def measure(
 ) -> list[dict[str, Any]]:
     """The rows of the table: batched append, read, serial append."""
     from redbroker.cli.produce import send
-    from redbroker.operations.positions import Position, resolve
     from redbroker.operations.reader import Reader
     from redbroker.wire.records import NO_TIMESTAMP, Record
 

@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.cli import adopt, config
-from redbroker.cli.output import console, print_json
+from redbroker.cli.output import console, print_json, watch
 from redbroker.cli.running import run, settings_for
 from redbroker.cli.shared import DryRunOption, EveryOption, Format, FormatOption, StorageOption, WatchOption, log_change
 from redbroker.errors import UsageError
+from redbroker.operations.quorum_health import health
 
 if TYPE_CHECKING:
     from redbroker.machines.quorum.state import QuorumState
@@ -103,9 +104,7 @@ def status(
     selected. 1: no voter replies.
     """
     from redbroker.cli.cluster_view import render, rows
-    from redbroker.cli.output import watch
     from redbroker.engine.quorum.overview import overview
-    from redbroker.operations.quorum_health import health
 
     settings = settings_for(storage)
     if watching and output is Format.JSON:

@@ -13,6 +13,9 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from redbroker.cli.running import settings_for
+from redbroker.cli.shared import with_engine
+from redbroker.operations.applications import applications_of
 from redbroker.timeouts import timeout
 
 if TYPE_CHECKING:
@@ -20,71 +23,54 @@ if TYPE_CHECKING:
 
 SAFE_NAME = re.compile(r"[\w./:@+][\w./:@+-]*")
 TIMEOUT_MS = 1_000
+Names = Callable[["Engine"], Awaitable[Iterable[str]]]
 
 
-def topic_names(ctx: typer.Context, incomplete: str) -> list[str]:
-    """Topics that begin with the typed text."""
+def completes(names: Names) -> Callable[[typer.Context, str], list[str]]:
+    """Make a completion for typer: those of the `names` that begin with the typed text."""
 
-    async def names(engine: Engine) -> Iterable[str]:
-        return engine.topics.all()
+    def complete(ctx: typer.Context, incomplete: str) -> list[str]:
+        return _found(ctx, incomplete, names)
 
-    return _found(ctx, incomplete, names)
-
-
-def group_names(ctx: typer.Context, incomplete: str) -> list[str]:
-    """Groups that begin with the typed text."""
-
-    async def names(engine: Engine) -> Iterable[str]:
-        return [each.name for each in await engine.groups.list()]
-
-    return _found(ctx, incomplete, names)
+    return complete
 
 
-def queue_names(ctx: typer.Context, incomplete: str) -> list[str]:
-    """Queues that begin with the typed text."""
-
-    async def names(engine: Engine) -> Iterable[str]:
-        from redbroker.operations.queues import queue_names
-
-        return await queue_names(engine)
-
-    return _found(ctx, incomplete, names)
+@completes
+async def topic_names(engine: Engine) -> Iterable[str]:
+    return engine.topics.all()
 
 
-def application_ids(ctx: typer.Context, incomplete: str) -> list[str]:
-    """Stream applications that begin with the typed text."""
-
-    async def names(engine: Engine) -> Iterable[str]:
-        from redbroker.operations.applications import applications_of
-
-        return await applications_of(engine).all()
-
-    return _found(ctx, incomplete, names)
+@completes
+async def group_names(engine: Engine) -> Iterable[str]:
+    return [each.name for each in await engine.groups.list()]
 
 
-def transactional_ids(ctx: typer.Context, incomplete: str) -> list[str]:
-    """Transactional ids that begin with the typed text."""
+@completes
+async def queue_names(engine: Engine) -> Iterable[str]:
+    from redbroker.operations.queues import queue_names
 
-    async def names(engine: Engine) -> Iterable[str]:
-        return await engine.transactions.names()
-
-    return _found(ctx, incomplete, names)
+    return await queue_names(engine)
 
 
-def user_names(ctx: typer.Context, incomplete: str) -> list[str]:
-    """Users that begin with the typed text."""
+@completes
+async def application_ids(engine: Engine) -> Iterable[str]:
+    return await applications_of(engine).all()
+
+
+@completes
+async def transactional_ids(engine: Engine) -> Iterable[str]:
+    return await engine.transactions.names()
+
+
+@completes
+async def user_names(engine: Engine) -> Iterable[str]:
     from redbroker.security.users import users_of
 
-    async def names(engine: Engine) -> Iterable[str]:
-        await engine.security.load()
-        return users_of(engine.security.users)
-
-    return _found(ctx, incomplete, names)
+    await engine.security.load()
+    return users_of(engine.security.users)
 
 
-def _found(ctx: typer.Context, incomplete: str, names: Callable[[Engine], Awaitable[Iterable[str]]]) -> list[str]:
-    from redbroker.cli.running import settings_for
-    from redbroker.cli.shared import with_engine
+def _found(ctx: typer.Context, incomplete: str, names: Names) -> list[str]:
     from redbroker.engine.storage_url import embedded_directory, is_embedded
 
     async def work(engine: Engine) -> Iterable[str]:

@@ -20,6 +20,7 @@ from redbroker.cli.shared import Format, FormatOption, StorageOption, with_engin
 from redbroker.errors import UsageError
 from redbroker.logs import json_for
 from redbroker.operations.lookups import topic_named
+from redbroker.operations.positions import Position, resolve
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
@@ -90,8 +91,6 @@ def command(
 
     A terminal shows control characters as \\x1b. A file or pipe gets the data unchanged.
     """
-    from redbroker.operations.positions import Position
-
     position, last = Position.parse(offset), Position.parse(until or "end")
     if follow and until:
         raise UsageError("--until stops at a position and --follow never stops: choose one of them")
@@ -105,7 +104,6 @@ def command(
         printer = terminal_printer(printer, output)
 
     async def work(engine: Engine) -> None:
-        from redbroker.operations.positions import resolve
         from redbroker.operations.reader import RETRY_S, Reader, log_ends
 
         topic = topic_named(engine, name)

@@ -17,11 +17,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.cli.completion import topic_names
+from redbroker.cli.consume import report_open_transactions
 from redbroker.cli.output import print_json, progress
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, with_engine
+from redbroker.errors import ErrorCode, KafkaError
+from redbroker.operations.counts import records_between
 from redbroker.operations.lookups import topic_named
+from redbroker.operations.positions import Position, resolve
 from redbroker.operations.wording import counted
+from redbroker.wire.compression import NAMES
+from redbroker.wire.records import Record, build_batch, read_header, with_producer
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -48,10 +54,7 @@ def command(
     """Copy a topic with its configs and all current records to a new topic, but not those of open transactions."""
 
     async def work(engine: Engine) -> dict[str, Any]:
-        from redbroker.cli.consume import report_open_transactions
         from redbroker.engine import Engine
-        from redbroker.operations.counts import records_between
-        from redbroker.operations.positions import Position, resolve
         from redbroker.operations.reader import Reader
 
         topic = topic_named(engine, source)
@@ -94,7 +97,6 @@ async def readable_ends(engine: Engine, topic: Topic) -> dict[int, int]:
 
     Raises NOT_ENOUGH_REPLICAS if they do not become readable, because the copy would lack the newest records.
     """
-    from redbroker.errors import ErrorCode, KafkaError
     from redbroker.operations.reader import log_ends
 
     ends, hidden = await log_ends(engine, topic, range(topic.partitions), engine.settings.storage_timeout_ms / 1_000)
@@ -109,9 +111,6 @@ async def readable_ends(engine: Engine, topic: Topic) -> dict[int, int]:
 
 async def move(reader: Reader, writer: BatchWriter, advance: Any) -> None:
     """Append the reader's batches unchanged; if one starts before the log start offset, without its deleted records."""
-    from redbroker.wire.compression import NAMES
-    from redbroker.wire.records import Record, build_batch
-
     while not reader.done:
         batches: list[tuple[int, bytes]] = []
         for found in await reader.batches():
@@ -139,8 +138,6 @@ class BatchWriter:
     async def store(self, batches: Iterable[tuple[int, bytes]]) -> None:
         """Append (partition, batch) pairs, in order within each partition. Returns when they are stored."""
         from redbroker.engine.log.log import Append
-        from redbroker.errors import KafkaError
-        from redbroker.wire.records import read_header, with_producer
 
         waiting: list[Append] = []
         for index, batch in batches:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.cli.completion import topic_names
+from redbroker.cli.consume import text_or_base64
 from redbroker.cli.output import console, print_json, progress, show
 from redbroker.cli.running import connection_for, run, settings_for
 from redbroker.cli.shared import (
@@ -147,8 +148,6 @@ def show_letter(
         for line in _page(letter):
             screen.print(line)
         return
-    from redbroker.cli.consume import text_or_base64
-
     content = {"key": text_or_base64(letter.record.key), "value": text_or_base64(letter.record.value)}
     headers = [[name, text_or_base64(value)] for name, value in letter.headers]
     print_json({**_summary(letter), "traceback": letter.header("traceback"), **content, "headers": headers})

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.cli.completion import group_names, topic_names
-from redbroker.cli.output import console, print_json, show
+from redbroker.cli.output import print_page, print_result, show
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import (
     DryRunOption,
@@ -26,6 +26,7 @@ from redbroker.cli.shared import (
 from redbroker.errors import UsageError
 from redbroker.logs import printable
 from redbroker.operations.lookups import raised
+from redbroker.operations.positions import Position
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
@@ -74,12 +75,8 @@ def describe(
     async def work(engine: Engine) -> None:
         if watch:
             await watch_group(engine, name, every_s, output)
-            return
-        seen = await snapshot(engine, name)
-        if output is Format.JSON:
-            print_json(seen)
         else:
-            console().print(render(seen))
+            print_page(output, await snapshot(engine, name), render)
 
     with_engine(settings_for(storage), work)
 
@@ -109,7 +106,7 @@ def seek(
     dry_run: DryRunOption = False,
 ) -> None:
     """Change the committed offsets of a group. Stop its members first."""
-    from redbroker.operations.positions import Position
+    from redbroker.operations import groups
 
     if (to is None) == (by is None):
         raise UsageError("choose the new offsets with --to WHERE or --by N")
@@ -118,13 +115,11 @@ def seek(
     settings = settings_for(storage)
 
     async def plan(engine: Engine) -> list[dict[str, Any]]:
-        from redbroker.operations.groups import plan_seek, require_no_streams, selected
-
-        await require_no_streams(engine, name, f"streams reset {name} --to {to or 'start'}")
-        partitions, left_out = await selected(engine, name, topic)
+        await groups.require_no_streams(engine, name, f"streams reset {name} --to {to or 'start'}")
+        partitions, left_out = await groups.selected(engine, name, topic)
         if left_out:
             print(f"retry topics are not moved: {', '.join(left_out)}", file=sys.stderr)
-        return await plan_seek(engine, name, position, partitions)
+        return await groups.plan_seek(engine, name, position, partitions)
 
     rows = with_engine(settings, plan)
     if all(row["from"] is None for row in rows):  # a new group
@@ -137,17 +132,8 @@ def seek(
         return
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
-
-    async def work(engine: Engine) -> None:
-        from redbroker.operations.groups import seek
-
-        await seek(engine, name, rows)
-
-    with_engine(settings, work)
-    if output is Format.JSON:
-        show(rows, output)
-    else:
-        print(f"moved {counted(len(rows), 'partition')} of {printable(name)}")
+    with_engine(settings, lambda engine: groups.seek(engine, name, rows))
+    print_result(output, f"moved {counted(len(rows), 'partition')} of {printable(name)}", rows)
 
 
 @app.command()
@@ -183,7 +169,4 @@ def delete(
             raised(result)
 
     with_engine(settings, work)
-    if output is Format.JSON:
-        print_json([{"deleted": name} for name in groups])
-    else:
-        print(f"deleted {', '.join(map(printable, groups))}")
+    print_result(output, f"deleted {', '.join(map(printable, groups))}", [{"deleted": name} for name in groups])

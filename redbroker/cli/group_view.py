@@ -8,14 +8,13 @@ from typing import TYPE_CHECKING
 
 from redbroker.cli.output import table, watch
 from redbroker.cli.shared import Format
-from redbroker.operations.groups import BACKLOG
+from redbroker.operations.groups import BACKLOG, Snapshot, snapshot
 from redbroker.operations.wording import age, counted, ranges
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from redbroker.engine import Engine
-    from redbroker.operations.groups import Snapshot
 
 
 CHANGES_SHOWN = 8
@@ -86,8 +85,6 @@ def changes(before: Snapshot | None, now: Snapshot) -> list[str]:
 
 async def watch_group(engine: Engine, name: str, every_s: float, output: Format) -> None:
     """Show the group and its recent changes every `every_s` seconds, until Ctrl-C."""
-    from redbroker.operations.groups import snapshot
-
     before: Snapshot | None = None
     history: list[str] = []
 

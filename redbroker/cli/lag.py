@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.cli.completion import group_names
-from redbroker.cli.output import console, print_json, table, watch
+from redbroker.cli.output import print_page, table, watch
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import EveryOption, Format, FormatOption, StorageOption, WatchOption, with_engine
 from redbroker.errors import UsageError
@@ -54,10 +54,7 @@ def command(
         return await lag_rows(engine, groups or [])
 
     rows = with_engine(settings_for(storage), work)
-    if output is Format.JSON:
-        print_json(rows)
-    else:
-        console().print(render(rows))
+    print_page(output, rows, render)
     if limit and any(row[limit[0]] is not None and row[limit[0]] > limit[1] for row in rows):
         raise typer.Exit(TOO_FAR)
     if any(row["error"] for row in rows):

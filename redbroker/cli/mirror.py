@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from redbroker.cli.output import print_json, progress, show
+from redbroker.cli.output import print_json, print_result, progress, show
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import Format, FormatOption, StorageOption, pairs, with_engine
 from redbroker.errors import UsageError
@@ -79,10 +79,8 @@ def finish(
             return sorted(mirror.finished)
 
     finished = _with_both(servers, config, options, storage, work)
-    if output is Format.JSON:
-        print_json({"topics": finished, "records": copied})
-    else:
-        print(f"finished {counted(len(finished), 'topic')}. Producers can write to RedBroker now.")
+    sentence = f"finished {counted(len(finished), 'topic')}. Producers can write to RedBroker now."
+    print_result(output, sentence, {"topics": finished, "records": copied})
 
 
 @app.command()

@@ -31,6 +31,22 @@ def print_json(value: Any) -> None:
     sys.stdout.write(json_for(sys.stdout, orjson.dumps(value, default=str).decode()) + "\n")
 
 
+def print_result(output: Format, sentence: str, value: Any) -> None:
+    """Print what a command has done: a sentence, or a JSON value."""
+    if output is Format.JSON:
+        print_json(value)
+    else:
+        print(sentence)
+
+
+def print_page(output: Format, value: T, render: Callable[[T], RenderableType]) -> None:
+    """Print a value as JSON, or as `render` shows it to people."""
+    if output is Format.JSON:
+        print_json(value)
+    else:
+        console().print(render(value))
+
+
 CONTROL = re.compile("[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\udc80-\udc9f]|\r(?!\n)")
 """Characters that control a terminal, also as single bytes. Tabs and line ends belong to the text."""
 

@@ -10,7 +10,8 @@ import typer
 
 from redbroker.cli import dlq
 from redbroker.cli.completion import queue_names
-from redbroker.cli.output import console, print_json, table, watch
+from redbroker.cli.consume import text_or_base64
+from redbroker.cli.output import console, print_json, print_page, print_result, table, watch
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import (
     DryRunOption,
@@ -83,7 +84,6 @@ def describe(
     """
 
     async def work(engine: Engine) -> None:
-        from redbroker.cli.consume import text_or_base64
         from redbroker.operations.queues import next_delayed, queue_snapshot
 
         async def read() -> dict[str, Any]:
@@ -96,10 +96,7 @@ def describe(
 
         if watching:
             await watch(read, page, every_s, output)
-        elif output is Format.JSON:
-            print_json(await read())
-        else:
-            console().print(page(await read()))
+        print_page(output, await read(), page)
 
     with_engine(settings_for(storage), work)
 
@@ -132,10 +129,7 @@ def cancel(
         raise UsageError(
             f"queue {name} has no schedule and no waiting job {unique}; `redbroker queue describe {name}` lists them"
         )
-    if output is Format.JSON:
-        print_json({"cancelled": unique})
-    else:
-        print(f"cancelled {printable(unique)}")
+    print_result(output, f"cancelled {printable(unique)}", {"cancelled": unique})
 
 
 @app.command()

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 import typer
 
 from redbroker.cli.running import run
-from redbroker.errors import UsageError
+from redbroker.errors import KafkaError, UsageError
 from redbroker.logs import printable
 from redbroker.text_files import without_quotes
 
@@ -101,8 +101,6 @@ def log_change(settings: Settings, change: str, **details: str | int) -> None:
 
         async with Engine.connect(settings) as storage:
             await record_alone(storage, settings, change, **details)
-
-    from redbroker.errors import KafkaError
 
     try:
         run(work())

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.cli.completion import application_ids
-from redbroker.cli.output import console, print_json, show, watch
+from redbroker.cli.output import print_page, print_result, show, watch
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import (
     DryRunOption,
@@ -24,8 +24,12 @@ from redbroker.cli.shared import (
     in_storage,
     with_engine,
 )
+from redbroker.cli.streams_view import render, snapshot
+from redbroker.errors import KafkaError
 from redbroker.logs import printable
+from redbroker.operations.applications import applications_of, described
 from redbroker.operations.lookups import raised
+from redbroker.operations.positions import Position, resolve
 from redbroker.operations.wording import size
 
 if TYPE_CHECKING:
@@ -40,9 +44,6 @@ Name = Annotated[str, typer.Argument(metavar="APPLICATION", autocompletion=appli
 @app.command("list")
 def list_applications(storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
     """List the stream applications."""
-    from redbroker.cli.streams_view import snapshot
-    from redbroker.errors import KafkaError
-    from redbroker.operations.applications import applications_of, described
 
     async def work(engine: Engine) -> list[dict[str, Any]]:
         rows = []
@@ -74,8 +75,6 @@ def describe(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Show the graph of an application, its tasks with owner and lag, and the size of its stores."""
-    from redbroker.cli.streams_view import render, snapshot
-    from redbroker.operations.applications import described
 
     async def work(engine: Engine) -> None:
         application = await described(engine, name)
@@ -84,11 +83,7 @@ def describe(
             return
         if watching:
             await watch(partial(snapshot, engine, application), partial(render, application), every_s, output)
-        seen = await snapshot(engine, application)
-        if output is Format.JSON:
-            print_json(seen)
-        else:
-            console().print(render(application, seen))
+        print_page(output, await snapshot(engine, application), partial(render, application))
 
     with_engine(settings_for(storage), work)
 
@@ -108,8 +103,6 @@ def reset(
 
     This deletes its stores, its internal topics and its offsets. Records that it has sent stay.
     """
-    from redbroker.operations.positions import Position, resolve
-
     position = Position.parse(to)
 
     async def after(engine: Engine, before: Application) -> Application:
@@ -142,9 +135,6 @@ def _delete(
     output: Format, *, yes: bool, dry_run: bool,
 ) -> None:  # fmt: skip
     """Delete the state of an application. `after` returns its new description; None removes it from the list."""
-    from redbroker.cli.streams_view import snapshot
-    from redbroker.operations.applications import applications_of, described
-
     settings = settings_for(storage)
 
     async def look(engine: Engine) -> int:
@@ -178,7 +168,4 @@ def _delete(
         return {"reset": name, "starts": then.starts}
 
     done = with_engine(settings, work)
-    if output is Format.JSON:
-        print_json(done)
-    else:
-        print(f"deleted {'' if after is None else 'the state of '}{printable(name)}")
+    print_result(output, f"deleted {'' if after is None else 'the state of '}{printable(name)}", done)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -11,6 +11,7 @@ from redbroker.cli.output import console, print_json, progress, show
 from redbroker.cli.running import run, settings_for
 from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, YesOption, confirm, with_engine
 from redbroker.logs import printable
+from redbroker.operations.positions import Position
 from redbroker.operations.wording import age, counted, size
 
 if TYPE_CHECKING:
@@ -49,13 +50,9 @@ def status(
 
     It needs no access to the bucket.
     """
+    from redbroker.operations.tiering import tier_summary
 
-    async def work(engine: Engine) -> dict[str, Any]:
-        from redbroker.operations.tiering import tier_summary
-
-        return await tier_summary(engine, topics or [], partitions=partitions)
-
-    found = with_engine(settings_for(storage), work)
+    found = with_engine(settings_for(storage), lambda engine: tier_summary(engine, topics or [], partitions=partitions))
     if output is Format.JSON:
         print_json(found)
         return
@@ -150,7 +147,6 @@ def recover(
 
     Users are not in the bucket. Records that were not copied yet are lost. Run it with the credentials of the bucket.
     """
-    from redbroker.operations.positions import Position
     from redbroker.operations.recovery import recover as work
     from redbroker.operations.recovery import recovery_text
 

@@ -10,7 +10,7 @@ import typer
 
 from redbroker.cli import copy
 from redbroker.cli.completion import topic_names
-from redbroker.cli.output import print_json, show
+from redbroker.cli.output import print_json, print_result, show
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import (
     DryRunOption,
@@ -23,9 +23,21 @@ from redbroker.cli.shared import (
     pairs,
     with_engine,
 )
-from redbroker.kafka_configs.values import without_units
+from redbroker.kafka_configs.types import ConfigSource
+from redbroker.kafka_configs.values import check_topic_config, without_units
 from redbroker.logs import printable
 from redbroker.operations.lookups import topic_named
+from redbroker.operations.positions import Position
+from redbroker.operations.topics import (
+    bounds_of,
+    bucket_bytes,
+    configs_of,
+    deletion_warnings,
+    grow,
+    readable_configs,
+    record_counts,
+    records_in,
+)
 from redbroker.operations.wording import counted, size
 
 if TYPE_CHECKING:
@@ -38,13 +50,6 @@ Name = Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=topic_names
 ConfigOption = Annotated[
     list[str], typer.Option("--config", "-c", metavar="NAME=VALUE", help="A topic config, for example retention.ms=7d.")
 ]
-
-
-def _print_result(output: Format, sentence: str, **facts: Any) -> None:
-    if output is Format.JSON:
-        print_json(facts)
-    else:
-        print(sentence)
 
 
 @app.command()
@@ -71,7 +76,7 @@ def create(
             topic = await engine.topics.create(name, partitions, configs, validate_only=dry_run)
             verb = "would create" if dry_run else "created"
             facts = {"topic": topic.name, "partitions": topic.partitions, "configs": dict(topic.configs)}
-            _print_result(output, f"{verb} {topic.name} with {counted(topic.partitions, 'partition')}", **facts)
+            print_result(output, f"{verb} {topic.name} with {counted(topic.partitions, 'partition')}", facts)
 
     with_engine(settings_for(storage), work)
 
@@ -92,8 +97,6 @@ def list_topics(
     """List the topics."""
 
     async def work(engine: Engine) -> list[dict[str, Any]]:
-        from redbroker.operations.topics import bounds_of, bucket_bytes, record_counts
-
         topics = sorted(engine.topics.all().values(), key=lambda topic: topic.name)
         rows: list[dict[str, Any]] = [{"topic": topic.name, "partitions": topic.partitions} for topic in topics]
         if sizes:
@@ -116,8 +119,6 @@ def describe(name: Name, storage: StorageOption = None, output: FormatOption = F
     """Show a topic's partitions, their leaders, offsets, sizes and memory in Redis, and the configs set on it."""
 
     async def work(engine: Engine) -> tuple[Topic, list[dict[str, Any]]]:
-        from redbroker.operations.topics import bounds_of, bucket_bytes, record_counts
-
         topic = topic_named(engine, name)
         bounds, in_bucket = await bounds_of(engine, topic), await bucket_bytes(engine, topic)
         records = await record_counts(engine, topic, bounds)
@@ -173,8 +174,6 @@ def delete(
     """Delete topics with all their records."""
 
     async def look(engine: Engine) -> int:
-        from redbroker.operations.topics import deletion_warnings, records_in
-
         for name in topics:
             for warning in await deletion_warnings(engine, name):
                 print(f"warning: {printable(warning)}", file=sys.stderr)
@@ -189,7 +188,7 @@ def delete(
     async def work(engine: Engine) -> None:
         for name in topics:
             await engine.topics.delete(name)
-            _print_result(output, f"deleted {name}", deleted=name)
+            print_result(output, f"deleted {name}", {"deleted": name})
 
     with_engine(settings, work)
 
@@ -208,11 +207,9 @@ def add_partitions(
     """Increase the number of partitions. New records of a key may then go to another partition than the old ones."""
 
     async def work(engine: Engine) -> None:
-        from redbroker.operations.topics import grow
-
         before, after = await grow(engine, name, to, dry_run=dry_run)
         verb = "would grow" if dry_run else "grew"
-        _print_result(output, f"{verb} {name} from {before} to {after} partitions", topic=name, partitions=to)
+        print_result(output, f"{verb} {name} from {before} to {after} partitions", {"topic": name, "partitions": to})
 
     with_engine(settings_for(storage), work)
 
@@ -232,10 +229,6 @@ def config(
     settings = settings_for(storage)
 
     async def work(engine: Engine) -> Sequence[dict[str, Any]]:
-        from redbroker.kafka_configs.types import ConfigSource
-        from redbroker.kafka_configs.values import check_topic_config
-        from redbroker.operations.topics import configs_of, readable_configs
-
         topic = topic_named(engine, name)
         for each in unset:
             check_topic_config(each)
@@ -266,7 +259,6 @@ def trim(
 ) -> None:
     """Delete the records before an offset or a time."""
     from redbroker.operations import topics
-    from redbroker.operations.positions import Position
 
     position = Position.parse(before)
     settings = settings_for(storage)

@@ -9,7 +9,7 @@ from uuid import UUID
 import typer
 
 from redbroker.cli.completion import transactional_ids
-from redbroker.cli.output import console, print_json, show, table
+from redbroker.cli.output import print_json, print_page, show, table
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import (
     DryRunOption,
@@ -21,7 +21,9 @@ from redbroker.cli.shared import (
     in_storage,
     with_engine,
 )
+from redbroker.errors import ErrorCode, KafkaError, did_you_mean
 from redbroker.logs import printable
+from redbroker.machines.transaction import LATER_STATE, Transaction
 from redbroker.operations.counts import records_between
 from redbroker.operations.lookups import raised
 from redbroker.operations.wording import age
@@ -30,8 +32,6 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from redbroker.engine import Engine
-    from redbroker.errors import KafkaError
-    from redbroker.machines.transaction import Transaction
 
 app = typer.Typer(no_args_is_help=True, help="Show transactions, and abort those that hold up consumers.")
 
@@ -78,11 +78,7 @@ def describe(name: Id, storage: StorageOption = None, output: FormatOption = For
         found = await existing(engine, name)
         return row(engine, name, found) | {"partitions": await partitions(engine, found)}
 
-    seen = with_engine(settings_for(storage), work)
-    if output is Format.JSON:
-        print_json(seen)
-    else:
-        console().print(render(seen))
+    print_page(output, with_engine(settings_for(storage), work), render)
 
 
 @app.command()
@@ -100,9 +96,6 @@ def abort(
     settings = settings_for(storage)
 
     async def look(engine: Engine) -> tuple[int, str]:
-        from redbroker.errors import ErrorCode, KafkaError
-        from redbroker.machines.transaction import LATER_STATE
-
         found = await existing(engine, name)
         if not found.is_known:
             raise LATER_STATE
@@ -133,8 +126,6 @@ def abort(
 
 async def finish(engine: Engine, name: str) -> None:
     """Wait until consumers can continue. A worker writes the markers that are still missing then."""
-    from redbroker.errors import ErrorCode, KafkaError
-
     for _ in range(ATTEMPTS):
         try:
             await engine.transactions.finish(name)
@@ -149,15 +140,9 @@ async def existing(engine: Engine, name: str) -> Transaction:
     """The last transaction of an id. Raises TRANSACTIONAL_ID_NOT_FOUND, with a similar id if there is one."""
     found = await engine.transactions.get(name)
     if found is None:
-        raise await not_found(engine, name)
+        meant = did_you_mean(name, await engine.transactions.names(), "; `redbroker transaction list` shows all.")
+        raise KafkaError(ErrorCode.TRANSACTIONAL_ID_NOT_FOUND, f"there is no transactional id {name}{meant}")
     return found
-
-
-async def not_found(engine: Engine, name: str) -> KafkaError:
-    from redbroker.errors import ErrorCode, KafkaError, did_you_mean
-
-    meant = did_you_mean(name, await engine.transactions.names(), "; `redbroker transaction list` shows all.")
-    return KafkaError(ErrorCode.TRANSACTIONAL_ID_NOT_FOUND, f"there is no transactional id {name}{meant}")
 
 
 def row(engine: Engine, name: str, found: Transaction) -> dict[str, Any]:

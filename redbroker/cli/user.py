@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.cli.completion import user_names
-from redbroker.cli.output import print_json, show
+from redbroker.cli.output import print_json, print_result, show
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import (
     DryRunOption,
@@ -30,7 +30,7 @@ from redbroker.cli.shared import (
 from redbroker.errors import UsageError
 from redbroker.logs import printable
 from redbroker.secret_files import shown
-from redbroker.security.scram import ITERATIONS_NEW, Mechanism, derive
+from redbroker.security.scram import ITERATIONS_NEW, Mechanism, ScramCredential, derive
 from redbroker.security.users import field_of, fields_of, name_problem, password_problem, users_of
 from redbroker.text_files import password_in
 
@@ -65,12 +65,7 @@ def create(
     if problem := name_problem(name):
         raise UsageError(problem)
     settings = settings_for(storage)
-
-    async def look(engine: Engine) -> bool:
-        await engine.security.load()
-        return name in users_of(engine.security.users)
-
-    exists = with_engine(settings, look)
+    exists = name in with_engine(settings, stored_users)
     if not exists:
         check_plain(name, "user create")
     elif not replace:
@@ -99,16 +94,11 @@ def create(
 @app.command("list")
 def list_users(storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
     """List the users and the mechanisms that they can use."""
-
-    async def work(engine: Engine) -> list[dict[str, Any]]:
-        await engine.security.load()
-        return [
-            {"user": name, "mechanisms": [each.sasl_name for each in credentials]}
-            for name, credentials in users_of(engine.security.users).items()
-        ]
-
     settings = settings_for(storage)
-    rows = with_engine(settings, work)
+    users = with_engine(settings, stored_users)
+    rows: list[dict[str, Any]] = [
+        {"user": name, "mechanisms": [each.sasl_name for each in credentials]} for name, credentials in users.items()
+    ]
     if output is Format.TEXT:
         rows = [row | {"mechanisms": ", ".join(row["mechanisms"])} for row in rows]
     show(rows, output, nothing=in_storage("no users yet: redbroker user create NAME", settings))
@@ -125,13 +115,8 @@ def delete(
     """Delete users. Workers close their connections at once. Their ACLs remain."""
     names = [user_name(name) for name in names]
     settings = settings_for(storage)
-
-    async def look(engine: Engine) -> None:
-        await engine.security.load()
-        if missing := set(names) - users_of(engine.security.users).keys():
-            raise UsageError(f"there is no user {min(missing)}; `redbroker user list` shows all users")
-
-    with_engine(settings, look)
+    if missing := set(names) - with_engine(settings, stored_users).keys():
+        raise UsageError(f"there is no user {min(missing)}; `redbroker user list` shows all users")
     if not confirm(f"delete {', '.join(names)}", yes=yes, dry_run=dry_run):
         return
 
@@ -141,10 +126,13 @@ def delete(
         await engine.security.change(users={field: None for name in names for field in fields_of(users, name)})
 
     with_engine(settings, work)
-    if output is Format.JSON:
-        print_json([{"deleted": name} for name in names])
-    else:
-        print(f"deleted {', '.join(map(printable, names))}")
+    print_result(output, f"deleted {', '.join(map(printable, names))}", [{"deleted": name} for name in names])
+
+
+async def stored_users(engine: Engine) -> dict[str, dict[Mechanism, ScramCredential]]:
+    """Return the users with their credentials."""
+    await engine.security.load()
+    return users_of(engine.security.users)
 
 
 def read_password(file: Path | None) -> str:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from redbroker.errors import ErrorCode, KafkaError, did_you_mean
+
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.streams.applications import Applications
@@ -19,7 +21,6 @@ def applications_of(engine: Engine) -> Applications:
 
 async def described(engine: Engine, name: str) -> Application:
     """The stored description of an application. Raises RESOURCE_NOT_FOUND, with a similar name if there is one."""
-    from redbroker.errors import ErrorCode, KafkaError, did_you_mean
     from redbroker.streams.description import read_application
 
     text = await applications_of(engine).read(name)

@@ -12,14 +12,14 @@ from pathlib import Path
 from stat import S_IROTH
 from typing import TYPE_CHECKING
 
+from redbroker.broker.listeners import Listener, listeners_of
+from redbroker.config import Settings, SettingsError
 from redbroker.engine.redis.checks import Finding
 from redbroker.operations.wording import age
 from redbroker.secret_files import SECRET_FILES
 from redbroker.security.addresses import is_loopback
 
 if TYPE_CHECKING:
-    from redbroker.broker.listeners import Listener
-    from redbroker.config import Settings
     from redbroker.engine.cluster.rendezvous import Worker
 
 CERTIFICATES = ("tls_cert_file", "storage_tls_cert_file")
@@ -29,9 +29,6 @@ RENEW = "renew it; RedBroker uses the new file without a restart"
 
 def check_settings(settings: Settings) -> list[Finding]:
     """Check the settings of this process."""
-    from redbroker.broker.listeners import listeners_of
-    from redbroker.config import SettingsError
-
     found, listeners = [], []
     try:
         listeners = listeners_of(settings)
@@ -97,7 +94,6 @@ def check_files(settings: Settings) -> Iterable[Finding]:
 def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Iterable[Finding]:
     """Find certificates that end soon, or lack the advertised name of a listener."""
     from redbroker.broker.connections.tls import covers
-    from redbroker.config import SettingsError
     from redbroker.pem import read_certificates
 
     for name in CERTIFICATES:

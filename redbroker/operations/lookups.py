@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeVar
 
+from redbroker.errors import ErrorCode, KafkaError, did_you_mean
+
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
@@ -19,8 +21,6 @@ def everything(_: str) -> bool:
 
 def topic_named(engine: Engine, name: str, visible: Callable[[str], bool] = everything) -> Topic:
     """The topic; raises UNKNOWN_TOPIC_OR_PARTITION with a similar `visible` name if it does not exist."""
-    from redbroker.errors import ErrorCode, KafkaError, did_you_mean
-
     topic: Topic | None = engine.topics.get(name)
     if topic is None:
         meant = did_you_mean(name, filter(visible, engine.topics.all()), "; `redbroker topic list` shows all topics.")

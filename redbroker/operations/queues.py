@@ -13,7 +13,7 @@ cannot be read, `error` has the reason, and the numbers are None.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
 from redbroker.client.app.queues.options import level_names
@@ -24,7 +24,6 @@ from redbroker.engine.log.log import values
 from redbroker.errors import ErrorCode, KafkaError, did_you_mean
 from redbroker.operations.dead_letters import waiting_in
 from redbroker.operations.groups import BACKLOG, snapshot
-from redbroker.operations.lookups import everything
 from redbroker.types import portions
 from redbroker.wire.records import iter_records
 
@@ -60,13 +59,13 @@ async def queue_rows(engine: Engine, names: Collection[str]) -> list[dict[str, A
     return rows
 
 
-async def queue_snapshot(engine: Engine, name: str, visible: Callable[[str], bool] = everything) -> dict[str, Any]:
-    """The state of a queue. Raises GROUP_ID_NOT_FOUND, with a similar `visible` name if there is one."""
+async def queue_snapshot(engine: Engine, name: str) -> dict[str, Any]:
+    """The state of a queue. Raises GROUP_ID_NOT_FOUND, with a similar name if there is one."""
     names = await queue_names(engine)
     if name not in names:
-        meant = did_you_mean(name, filter(visible, names), "; `redbroker queue list` shows all queues.")
+        meant = did_you_mean(name, names, "; `redbroker queue list` shows all queues.")
         raise KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"there is no queue {name}{meant}")
-    seen = await snapshot(engine, name, visible)
+    seen = await snapshot(engine, name)
     schedules = [
         _schedule(key, topic.name, each)
         for topic in map(engine.topics.get, sorted({row["topic"] for row in seen["partitions"]}))
@@ -77,13 +76,13 @@ async def queue_snapshot(engine: Engine, name: str, visible: Callable[[str], boo
     return seen | await _row(engine, name, seen) | {"schedules": schedules, "configs": configs}
 
 
-async def next_delayed(engine: Engine, name: str, count: int = DELAYED_SHOWN) -> list[dict[str, Any]]:
+async def next_delayed(engine: Engine, name: str) -> list[dict[str, Any]]:
     """The first jobs of a queue that wait for their time: {due_ms, id, unique, key, value}, the last two as bytes."""
     partitions = [(topic, number) for topic in _topics(engine, name) for number in range(topic.partitions)]
-    found = await values(engine.delayed.next(*each, count) for each in partitions)
+    found = await values(engine.delayed.next(*each, DELAYED_SHOWN) for each in partitions)
     return [
         {"due_ms": each.due_ms, "id": each.id, "unique": each.unique or None, "key": record.key, "value": record.value}
-        for each in sorted(job for some in found if not isinstance(some, KafkaError) for job in some)[:count]
+        for each in sorted(job for some in found if not isinstance(some, KafkaError) for job in some)[:DELAYED_SHOWN]
         for record in iter_records(each.batch)
     ]
 
