@@ -11,6 +11,9 @@ from __future__ import annotations
 import enum
 import re
 from collections.abc import Iterable, Mapping
+from typing import TypeVar
+
+T = TypeVar("T")
 
 
 class ErrorCode(enum.IntEnum):
@@ -249,6 +252,13 @@ class KafkaError(Exception):
 
     def __str__(self) -> str:
         return f"{self.code.name}: {self.message}"
+
+
+def raised(value: T | Exception) -> T:
+    """Return the value, or raise it if it is an error: for results that carry errors as values."""
+    if isinstance(value, Exception):
+        raise value
+    return value
 
 
 def without_servers(message: str) -> str:

@@ -169,7 +169,7 @@ class Audit:
     def write_metrics(self, text: Text) -> None:
         """Append the metrics."""
         samples = [(labelled(event=event), count) for event, count in self.counts.items()]
-        text.family("redbroker_audit_events_total", "counter", "Events in the audit log, with repetitions.", samples)
+        text.counter("redbroker_audit_events_total", "Events in the audit log, with repetitions.", samples)
 
 
 def shortened(details: dict[str, str]) -> dict[str, str]:

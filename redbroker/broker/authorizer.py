@@ -10,6 +10,7 @@ import logging
 import shlex
 from typing import TYPE_CHECKING
 
+from redbroker.broker.listeners import checks_acls, named_listeners
 from redbroker.errors import ErrorCode
 from redbroker.security.acls import ANY_NAME, CLUSTER_NAME, AclBinding, AclRules, Operation, ResourceType, unpack_acls
 
@@ -17,9 +18,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from redbroker.broker.session import Session
+    from redbroker.config import Settings
     from redbroker.engine import Engine
 
-__all__ = ["CLUSTER_NAME", "AclAuthorizer", "Authorizer", "Operation", "ResourceType", "Right"]
+__all__ = ["CLUSTER_NAME", "AclAuthorizer", "Authorizer", "Operation", "ResourceType", "Right", "authorizer_for"]
 
 log = logging.getLogger(__name__)
 
@@ -183,3 +185,10 @@ class AclAuthorizer(Authorizer):
         self._describable.clear()
         self._allowed.clear()
         self._engine.groups.limit_patterns(self.describable)
+
+
+def authorizer_for(engine: Engine, settings: Settings) -> Authorizer:
+    """Return the authorizer that the settings of a worker select."""
+    if not checks_acls(settings, named_listeners(settings)):
+        return Authorizer()
+    return AclAuthorizer(engine, settings.super_users, open_by_default=settings.allow_everyone_if_no_acl_found)

@@ -188,8 +188,8 @@ class Quotas:
 
     def write(self, text: Text) -> None:
         """Append the metrics."""
-        text.family(
-            "redbroker_throttle_seconds_total", "counter", "Throttle times that clients received, by type of quota.",
+        text.counter(
+            "redbroker_throttle_seconds_total", "Throttle times that clients received, by type of quota.",
             [(labelled(quota=key), seconds) for key, seconds in list(self.paused_s.items())],
         )  # fmt: skip
 

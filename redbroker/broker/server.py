@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import anyio
 
-from redbroker.broker.authorizer import AclAuthorizer, Authorizer
+from redbroker.broker.authorizer import authorizer_for
 from redbroker.broker.connections.connection import ClientConnection
 from redbroker.broker.connections.frames import SCRATCH_BYTES
 from redbroker.broker.connections.handshakes import Handshakes
@@ -30,7 +30,7 @@ from redbroker.broker.connections.open_files import clients_possible
 from redbroker.broker.connections.places import Places
 from redbroker.broker.connections.tls import Certificates
 from redbroker.broker.connections.tls_transport import CHUNK_BYTES, TlsTransport
-from redbroker.broker.listeners import Listener, checks_acls, http_listener, listeners_of
+from redbroker.broker.listeners import Listener, http_listener, listeners_of
 from redbroker.broker.memory_limit import recent_bytes_max
 from redbroker.broker.metrics.exporter import Exporter
 from redbroker.broker.request_context import Broker
@@ -74,7 +74,7 @@ class Server:
         self.settings = settings
         self.listeners = listeners_of(settings)
         sessions = FetchSessions(settings.fetch_sessions_max)
-        self.broker = Broker(engine, settings, sessions, self._authorizer())
+        self.broker = Broker(engine, settings, sessions, authorizer_for(engine, settings))
         self.metrics = self.broker.metrics
         self.exporter = Exporter(self.broker)
         self.connections: set[ClientConnection] = set()
@@ -113,14 +113,6 @@ class Server:
         gauges["redbroker_frame_bytes"] = ("Bytes of unanswered requests.", lambda: self.budget.held_bytes)
         gauges["redbroker_recent_bytes"] = ("Memory for the newest records.", lambda: recent.nbytes)
         gauges["redbroker_fetch_sessions"] = ("Cached fetch sessions.", lambda: len(self.broker.fetch_sessions))
-
-    def _authorizer(self) -> Authorizer:
-        """Return the authorizer that the settings select."""
-        settings = self.settings
-        if not checks_acls(settings, self.listeners):
-            return Authorizer()
-        open_by_default = settings.allow_everyone_if_no_acl_found
-        return AclAuthorizer(self.engine, settings.super_users, open_by_default=open_by_default)
 
     # --- start and stop ---------------------------------------------------------------------------------------
 

@@ -23,9 +23,8 @@ from redbroker.cli.shared import (
     in_storage,
     with_engine,
 )
-from redbroker.errors import UsageError
+from redbroker.errors import UsageError, raised
 from redbroker.logs import printable
-from redbroker.operations.lookups import raised
 from redbroker.operations.positions import Position
 from redbroker.operations.wording import counted
 

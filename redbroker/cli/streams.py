@@ -25,10 +25,9 @@ from redbroker.cli.shared import (
     with_engine,
 )
 from redbroker.cli.streams_view import render, snapshot
-from redbroker.errors import KafkaError
+from redbroker.errors import KafkaError, raised
 from redbroker.logs import printable
 from redbroker.operations.applications import applications_of, described
-from redbroker.operations.lookups import raised
 from redbroker.operations.positions import Position, resolve
 from redbroker.operations.wording import size
 

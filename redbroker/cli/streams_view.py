@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from redbroker.cli.output import table
-from redbroker.operations.lookups import raised
+from redbroker.errors import raised
 from redbroker.operations.wording import counted, size
 
 if TYPE_CHECKING:

@@ -21,11 +21,10 @@ from redbroker.cli.shared import (
     in_storage,
     with_engine,
 )
-from redbroker.errors import ErrorCode, KafkaError, did_you_mean
+from redbroker.errors import ErrorCode, KafkaError, did_you_mean, raised
 from redbroker.logs import printable
 from redbroker.machines.transaction import LATER_STATE, Transaction
 from redbroker.operations.counts import records_between
-from redbroker.operations.lookups import raised
 from redbroker.operations.wording import age
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, unquote
 
 from redbroker.broker.audit import Audit, Event
-from redbroker.broker.authorizer import CLUSTER_NAME, AclAuthorizer, Authorizer, Right
-from redbroker.broker.listeners import advertised_hosts, checks_acls, named_listeners
+from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, Right, authorizer_for
+from redbroker.broker.listeners import advertised_hosts
 from redbroker.broker.session import ANONYMOUS, Session
 from redbroker.errors import KafkaError, UsageError, without_servers
 from redbroker.security.addresses import is_loopback
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
     from starlette.requests import Request
 
-    from redbroker.config import Settings
     from redbroker.engine import Engine
 
 __all__ = ["Access", "Right", "Visitor", "visitor_headers"]
@@ -128,7 +127,7 @@ class Access:
 
     def __init__(self, engine: Engine, *, may_change: bool, secret: str = "") -> None:
         self._may_change, self._secret, self._audit = may_change, secret.encode(), Audit()
-        self._authorizer = authorizer(engine, engine.settings) if secret else Authorizer()
+        self._authorizer = authorizer_for(engine, engine.settings) if secret else Authorizer()
         self.hosts = advertised_hosts(engine.settings)
         """Names of this machine that clients know."""
         self.only_here = not secret or is_loopback(engine.settings.http_host)
@@ -144,13 +143,6 @@ class Access:
                 return None
             session = Session(unquote(headers[HOST].decode()), unquote(headers[PRINCIPAL].decode()), "http")
         return Visitor(session, self._authorizer, self._audit, self._may_change)
-
-
-def authorizer(engine: Engine, settings: Settings) -> Authorizer:
-    """Return the authorizer that the worker with these settings uses."""
-    if not checks_acls(settings, named_listeners(settings)):
-        return Authorizer()
-    return AclAuthorizer(engine, settings.super_users, open_by_default=settings.allow_everyone_if_no_acl_found)
 
 
 def visitor_headers(secret: str, principal: str, host: str) -> list[tuple[bytes, bytes]]:

@@ -18,9 +18,9 @@ from redbroker.console.forms import form_of
 from redbroker.console.rendering import page
 from redbroker.engine.cluster.changes import places
 from redbroker.engine.groups.maintenance import require_empty
-from redbroker.errors import ErrorCode, KafkaError, UsageError
+from redbroker.errors import ErrorCode, KafkaError, UsageError, raised
 from redbroker.operations.groups import plan_seek, require_deletable, require_no_streams, seek, selected, snapshot
-from redbroker.operations.lookups import raised, topic_named
+from redbroker.operations.lookups import topic_named
 from redbroker.operations.moments import moment_ms
 from redbroker.operations.positions import Position
 from redbroker.types import TopicPartition

@@ -16,8 +16,7 @@ from redbroker.console.rendering import page
 from redbroker.console.scanning import Scan
 from redbroker.console.values import shown
 from redbroker.engine.log.log import Read
-from redbroker.errors import UsageError
-from redbroker.operations.lookups import raised
+from redbroker.errors import UsageError, raised
 from redbroker.operations.payload import Payload
 from redbroker.wire.compression import NAMES
 from redbroker.wire.records import read_header

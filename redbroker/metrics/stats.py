@@ -82,25 +82,19 @@ class RedisStats:
 
     def write(self, text: Text) -> None:
         """Append the metrics."""
-        text.family(
-            "redbroker_redis_refusals_total", "counter", "Calls that Redis redirected or rejected, by error.",
+        text.counter(
+            "redbroker_redis_refusals_total", "Calls that Redis redirected or rejected, by error.",
             [(labelled(error=word), count) for word, count in list(self.refusals.items())],
         )  # fmt: skip
-        text.family(
-            "redbroker_redis_connections_opened_total", "counter", "Opened connections to Redis.",
-            [("", self.connected)],
-        )  # fmt: skip
-        text.family(
-            "redbroker_redis_connections_lost_total", "counter", "Lost connections to Redis.",
-            [("", self.lost)],
-        )  # fmt: skip
+        text.counter("redbroker_redis_connections_opened_total", "Opened connections to Redis.", self.connected)
+        text.counter("redbroker_redis_connections_lost_total", "Lost connections to Redis.", self.lost)
         text.histogram(
             "redbroker_replication_wait_seconds", "Duration of waits for replicas (acks=all).",
             {"": self.waits.sample()},
         )  # fmt: skip
-        text.family(
-            "redbroker_replication_waits_short_total", "counter", "Waits that ended before enough replicas confirmed.",
-            [("", self.waits_short)],
+        text.counter(
+            "redbroker_replication_waits_short_total", "Waits that ended before enough replicas confirmed.",
+            self.waits_short,
         )  # fmt: skip
 
 
@@ -159,8 +153,8 @@ class Metrics:
     def write(self, text: Text) -> None:
         """Append all metrics."""
         requests = list(self.requests.items())
-        text.family(
-            "redbroker_requests_total", "counter", "Answered requests.",
+        text.counter(
+            "redbroker_requests_total", "Answered requests.",
             [
                 (labelled(api=name, error=error_name(code)), count)
                 for name, stats in requests
@@ -173,23 +167,22 @@ class Metrics:
         )  # fmt: skip
         topics = [(labelled(topic=name), stats) for name, stats in list(self.topics.items())]
         for field, help_ in TOPIC_FAMILIES.items():
-            text.family(
-                f"redbroker_topic_{field}_total", "counter", help_,
-                [(labels, getattr(stats, field)) for labels, stats in topics],
-            )  # fmt: skip
-        text.family(
-            "redbroker_connections_closed_total", "counter", "Client connections closed by the worker.",
+            text.counter(
+                f"redbroker_topic_{field}_total", help_, [(labels, getattr(stats, field)) for labels, stats in topics]
+            )
+        text.counter(
+            "redbroker_connections_closed_total", "Client connections closed by the worker.",
             [(labelled(reason=reason), count) for reason, count in list(self.connections_closed.items())],
         )  # fmt: skip
-        text.family(
-            "redbroker_tls_handshakes_total", "counter", "TLS handshakes of clients, by result.",
+        text.counter(
+            "redbroker_tls_handshakes_total", "TLS handshakes of clients, by result.",
             [(labelled(result=result), count) for result, count in list(self.tls_handshakes.items())],
         )  # fmt: skip
         text.histogram("redbroker_event_loop_delay_seconds", "Delays of the event loop.", {"": self.loop_lag.sample()})
         for name, (help_, read) in self.counters.items():
-            text.family(name, "counter", help_, [("", read())])
+            text.counter(name, help_, read())
         for name, (help_, read) in self.gauges.items():
-            text.family(name, "gauge", help_, [("", read())])
+            text.gauge(name, help_, read())
 
     def text(self) -> bytes:
         """The metrics of this worker and its process, in Prometheus' text format."""

@@ -11,9 +11,10 @@ scrape would block the worker for a tenth of a second. This module takes a tenth
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Literal
 
 ESCAPES = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": "\\n"})
+Samples = Iterable[tuple[str, float]] | float
+"""(formatted labels, value) for each series, or a single value without labels. Without any, nothing is written."""
 
 
 def labelled(**labels: object) -> str:
@@ -28,15 +29,17 @@ class Text:
     def __init__(self) -> None:
         self.lines: list[str] = []
 
-    def family(
-        self,
-        name: str,
-        kind: Literal["counter", "gauge"],
-        text: str,
-        samples: Iterable[tuple[str, float]],
-    ) -> None:
-        """Append a metric. A sample is (formatted labels, value); without samples, nothing is written."""
-        lines = [f"{name}{labels} {value}" for labels, value in samples]
+    def counter(self, name: str, text: str, samples: Samples) -> None:
+        """Append a counter."""
+        self._family(name, "counter", text, samples)
+
+    def gauge(self, name: str, text: str, samples: Samples) -> None:
+        """Append a gauge."""
+        self._family(name, "gauge", text, samples)
+
+    def _family(self, name: str, kind: str, text: str, samples: Samples) -> None:
+        pairs = samples if isinstance(samples, Iterable) else [("", samples)]
+        lines = [f"{name}{labels} {value}" for labels, value in pairs]
         if lines:
             self.lines += (f"# HELP {name} {text}", f"# TYPE {name} {kind}", *lines)
 

@@ -25,10 +25,10 @@ from redbroker.engine.cluster.changes import places
 from redbroker.engine.groups.group_types import owners_of
 from redbroker.engine.groups.maintenance import require_empty
 from redbroker.engine.groups.offsets import Commit
-from redbroker.errors import ErrorCode, KafkaError, UsageError, did_you_mean
+from redbroker.errors import ErrorCode, KafkaError, UsageError, did_you_mean, raised
 from redbroker.machines.share_group import ShareGroup
 from redbroker.operations.applications import applications_of
-from redbroker.operations.lookups import everything, quoted, raised, topic_named
+from redbroker.operations.lookups import everything, quoted, topic_named
 from redbroker.operations.positions import Position, resolve
 from redbroker.types import TopicPartition
 

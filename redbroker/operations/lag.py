@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from redbroker.errors import KafkaError
+from redbroker.errors import KafkaError, raised
 from redbroker.operations.groups import not_found
-from redbroker.operations.lookups import raised
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine

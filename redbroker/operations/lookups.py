@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from redbroker.errors import ErrorCode, KafkaError, did_you_mean
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
-
-T = TypeVar("T")
 
 
 def everything(_: str) -> bool:
@@ -31,10 +29,3 @@ def topic_named(engine: Engine, name: str, visible: Callable[[str], bool] = ever
 def quoted(name: str) -> str:
     """Return a name as errors show it. One with spaces has quotes, because a link could contain a whole sentence."""
     return f'"{name}"' if " " in name else name
-
-
-def raised(value: T | Exception) -> T:
-    """Return the value, or raise it if it is an error: for results that carry errors as values."""
-    if isinstance(value, Exception):
-        raise value
-    return value

@@ -12,9 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from redbroker.errors import UsageError
+from redbroker.errors import UsageError, raised
 from redbroker.operations.counts import records_between
-from redbroker.operations.lookups import raised
 from redbroker.operations.moments import is_future, moment_ms, moment_text
 from redbroker.units import time_ms
 

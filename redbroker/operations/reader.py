@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.engine.log.log import Read, ReadResult
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.operations.lookups import raised
+from redbroker.errors import ErrorCode, KafkaError, raised
 from redbroker.operations.payload import Payload
 from redbroker.wire.records import Record, read_header
 

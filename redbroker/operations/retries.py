@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from redbroker.client.app.retries import history_of
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.groups.lag import first_unread
+from redbroker.errors import raised
 from redbroker.operations.counts import records_between
-from redbroker.operations.lookups import raised
 from redbroker.operations.nearest import nearest_record
 from redbroker.types import TopicPartition, portions
 

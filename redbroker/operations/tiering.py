@@ -12,8 +12,8 @@ from redbroker.engine.tier.failures import read_tier
 from redbroker.engine.tier.owner import EMPTY, Owner
 from redbroker.engine.tier.stats import FAILURES
 from redbroker.engine.tier.status import TierStatus, tier_status
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.operations.lookups import raised, topic_named
+from redbroker.errors import ErrorCode, KafkaError, raised
+from redbroker.operations.lookups import topic_named
 from redbroker.operations.topics import bounds_of
 
 if TYPE_CHECKING:

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.engine.cluster.changes import record_trim
-from redbroker.errors import ErrorCode, KafkaError, UsageError
+from redbroker.errors import ErrorCode, KafkaError, UsageError, raised
 from redbroker.kafka_configs.types import ConfigSource, Described
 from redbroker.kafka_configs.values import describe_topic, static_configs
 from redbroker.operations.applications import applications_with
 from redbroker.operations.counts import records_between
-from redbroker.operations.lookups import everything, raised, topic_named
+from redbroker.operations.lookups import everything, topic_named
 from redbroker.operations.moments import is_future, moment_text
 from redbroker.operations.positions import Position, resolve
 from redbroker.types import TopicPartition

@@ -107,11 +107,6 @@ class ObjectWriter:
         """The size of the batches so far."""
         return self._end - HEAD_BYTES
 
-    @property
-    def max_timestamp(self) -> int:
-        """The largest timestamp in all finished blocks; -1 without one."""
-        return max((block.max_timestamp for block in self._blocks), default=-1)
-
     def add(self, batch: Buffer, base_offset: int, next_offset: int) -> None:
         """Add a batch as Redis has it."""
         if self._end - self._start + len(batch) > BLOCK_BYTES:

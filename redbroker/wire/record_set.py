@@ -79,10 +79,11 @@ def read_varint(data: bytes, pos: int) -> tuple[int, int]:
         rest |= (byte & 0x7F) << shift
         if byte < 0x80 and rest <= UINT64_MAX:
             return rest >> 1 ^ -(rest & 1), pos
-    raise _corrupt("a varint exceeds 64 bits")
+    raise malformed("a varint exceeds 64 bits")
 
 
-def _corrupt(why: str) -> KafkaError:
+def malformed(why: str) -> KafkaError:
+    """CORRUPT_MESSAGE for the records of a batch."""
     return KafkaError(ErrorCode.CORRUPT_MESSAGE, f"The records of a batch are malformed: {why}.")
 
 
@@ -176,13 +177,13 @@ def split_records(
     data = bytes(data)
     pos, end = 0, len(data)
     if count > end // RECORD_BYTES_MIN:  # before anything is allocated for them
-        raise _corrupt("there are fewer bytes than records take")
+        raise malformed("there are fewer bytes than records take")
     try:
         for _ in range(count):
             size, pos = read_varint(data, pos)
             stop = pos + size
             if not pos < stop <= end:
-                raise _corrupt("a record reaches past the end")
+                raise malformed("a record reaches past the end")
             delta_ms, pos = read_varint(data, pos + 1)  # the attributes of a record are not used
             delta, pos = read_varint(data, pos)
             size, pos = read_varint(data, pos)
@@ -195,16 +196,16 @@ def split_records(
             else:
                 pos += 1
             if pos != stop:  # also finds each length that was too large
-                raise _corrupt("a record has not the size it states")
+                raise malformed("a record has not the size it states")
             offset = base_offset + delta
             timestamp = first_ms + delta_ms if append_time_ms is None else append_time_ms
             if not (INT64_MIN <= offset <= INT64_MAX and INT64_MIN <= timestamp <= INT64_MAX):
-                raise _corrupt("an offset or a time exceeds 64 bits")
+                raise malformed("an offset or a time exceeds 64 bits")
             yield new_tuple(kind, (*before, offset, timestamp, key, value, headers, *behind))
     except IndexError as error:
-        raise _corrupt("they end early") from error
+        raise malformed("they end early") from error
     if pos != end:
-        raise _corrupt("there are more than it states")
+        raise malformed("there are more than it states")
 
 
 def is_compiled() -> bool:
@@ -221,7 +222,7 @@ def decode_records(
     try:
         return compiled.decode_records(data, count, base_offset, first_ms, append_time_ms, shape)
     except ValueError as error:
-        raise _corrupt(str(error)) from None
+        raise malformed(str(error)) from None
 
 
 def newest_time(data: Buffer, count: int, first_ms: int) -> int:
@@ -234,22 +235,22 @@ def newest_time(data: Buffer, count: int, first_ms: int) -> int:
     try:
         return compiled.newest_time(data, count, first_ms)
     except ValueError as error:
-        raise _corrupt(str(error)) from None
+        raise malformed(str(error)) from None
 
 
 def _read_headers(data: bytes, pos: int) -> tuple[Sequence[tuple[str, bytes | None]], int]:
     count, pos = read_varint(data, pos)
     if not 0 <= count <= len(data) - pos:
-        raise _corrupt("there are more headers than bytes")
+        raise malformed("there are more headers than bytes")
     headers = []
     for _ in range(count):
         name, pos = _read_nullable(data, pos)
         if name is None:
-            raise _corrupt("a header has no key")
+            raise malformed("a header has no key")
         try:
             key = name.decode()
         except UnicodeDecodeError as error:
-            raise _corrupt("the key of a header is not UTF-8") from error
+            raise malformed("the key of a header is not UTF-8") from error
         value, pos = _read_nullable(data, pos)
         headers.append((key, value))
     return headers, pos

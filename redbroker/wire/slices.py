@@ -9,10 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.wire.compression import compress
-from redbroker.wire.record_set import read_varint
-from redbroker.wire.records import AFTER_CRC, BEFORE_CRC, HEADER_BYTES, LENGTH_END, BatchHeader, crc32c
+from redbroker.wire.compression import NAMES
+from redbroker.wire.record_set import malformed, read_varint
+from redbroker.wire.records import BatchHeader, batch_of_payload
 
 __all__ = ["Slice", "keep_slices", "slices"]
 
@@ -39,24 +38,20 @@ def slices(payload: bytes, count: int) -> Iterator[Slice]:
             size, pos = read_varint(payload, pos)
             stop = pos + size
             if not pos < stop <= end:
-                raise _corrupt("a record reaches past the end")
+                raise malformed("a record reaches past the end")
             delta_ms, pos = read_varint(payload, pos + 1)
             delta, pos = read_varint(payload, pos)
             size, pos = read_varint(payload, pos)
             key = None if size < 0 else payload[pos : (pos := pos + size)]
             size, pos = read_varint(payload, pos)
             if pos + max(0, size) >= stop:
-                raise _corrupt("a record has not the size it states")
+                raise malformed("a record has not the size it states")
             yield new_tuple(Slice, (start, stop, delta, delta_ms, key, size < 0))
             pos = stop
     except IndexError as error:
-        raise _corrupt(str(error)) from error
+        raise malformed(str(error)) from error
     if pos != end:
-        raise _corrupt("there are more than it states")
-
-
-def _corrupt(why: str) -> KafkaError:
-    return KafkaError(ErrorCode.CORRUPT_MESSAGE, f"The records of a batch are malformed: {why}.")
+        raise malformed("there are more than it states")
 
 
 def keep_slices(header: BatchHeader, payload: bytes, kept: Iterable[Slice]) -> bytes:
@@ -66,12 +61,9 @@ def keep_slices(header: BatchHeader, payload: bytes, kept: Iterable[Slice]) -> b
     for start, stop, _, delta_ms, _, _ in kept:
         parts.append(payload[start:stop])
         youngest = max(youngest, header.first_timestamp + delta_ms)
-    body = compress(header.codec, b"".join(parts))
-    head = AFTER_CRC.pack(
-        header.attributes, header.last_offset_delta, header.first_timestamp,
-        header.max_timestamp if header.log_append_time else youngest,
-        header.producer_id, header.producer_epoch, header.base_sequence, len(parts),
+    return batch_of_payload(
+        b"".join(parts), len(parts), header.last_offset_delta, header.first_timestamp,
+        header.max_timestamp if header.log_append_time else youngest, NAMES[header.codec],
+        base_offset=header.base_offset, leader_epoch=header.partition_leader_epoch, producer_id=header.producer_id,
+        producer_epoch=header.producer_epoch, base_sequence=header.base_sequence, flags=header.attributes,
     )  # fmt: skip
-    length = HEADER_BYTES - LENGTH_END + len(body)
-    front = BEFORE_CRC.pack(header.base_offset, length, header.partition_leader_epoch, 2, crc32c(body, crc32c(head)))
-    return b"".join((front, head, body))

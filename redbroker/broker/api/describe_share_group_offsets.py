@@ -18,7 +18,7 @@ from redbroker.broker.requests.topic_lookup import UNKNOWN, find_topics
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.errors import coordinator_error
 from redbroker.engine.groups.lag import Lag
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode, KafkaError, raised
 from redbroker.machines.share_group import ShareGroup
 from redbroker.types import TopicPartition
 from redbroker.wire.primitives import NULL_UUID
@@ -77,9 +77,7 @@ def rejected(group: Any, error: KafkaError) -> Any:
 async def described(group: Any, ctx: RequestContext) -> Any:
     """Return how far a group has read the wanted topics, or raise the error of the group."""
     ctx.require(Right.DESCRIBE_GROUP, group.group_id)
-    [found] = await ctx.engine.lags.read([group.group_id])
-    if isinstance(found, KafkaError):
-        raise found
+    [found] = map(raised, await ctx.engine.lags.read([group.group_id]))
     lags = found.partitions if isinstance(found.group, ShareGroup) else {}
     wanted: dict[str, list[int]] = {}
     if group.topics is None:

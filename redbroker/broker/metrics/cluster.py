@@ -35,7 +35,7 @@ JANITOR_COUNTERS = {
 def write_janitor(text: Text, stats: JanitorStats) -> None:
     """Append what this worker has deleted and compacted."""
     for field, help_ in JANITOR_COUNTERS.items():
-        text.family(f"redbroker_janitor_{field}_total", "counter", help_, [("", getattr(stats, field))])
+        text.counter(f"redbroker_janitor_{field}_total", help_, getattr(stats, field))
 
 
 def write_partitions(
@@ -56,37 +56,36 @@ def write_partitions(
         [(at, state.log_end_offset) for at, state in seen],
         [(at, state.log_start_offset) for at, state in seen],
     )
-    text.family("redbroker_partition_end_offset", "gauge", "Offset that the next record will get.", ends)
-    text.family("redbroker_partition_start_offset", "gauge", "Log start offset.", starts)
-    text.family("redbroker_partition_bytes", "gauge", "Bytes in the log.", [(at, state.nbytes) for at, state in seen])
-    text.family("redbroker_partition_leader_epoch", "gauge", "Leader epoch.", [(at, state.epoch) for at, state in seen])
+    text.gauge("redbroker_partition_end_offset", "Offset that the next record will get.", ends)
+    text.gauge("redbroker_partition_start_offset", "Log start offset.", starts)
+    text.gauge("redbroker_partition_bytes", "Bytes in the log.", [(at, state.nbytes) for at, state in seen])
+    text.gauge("redbroker_partition_leader_epoch", "Leader epoch.", [(at, state.epoch) for at, state in seen])
     if kafka_names:
-        text.family("kafka_topic_partition_current_offset", "gauge", "Offset that the next record will get.", ends)
-        text.family("kafka_topic_partition_oldest_offset", "gauge", "Log start offset.", starts)
-        text.family("kafka_topic_partition_leader", "gauge", "Node id of the leader.", [(at, own) for at, _ in seen])
+        text.gauge("kafka_topic_partition_current_offset", "Offset that the next record will get.", ends)
+        text.gauge("kafka_topic_partition_oldest_offset", "Log start offset.", starts)
+        text.gauge("kafka_topic_partition_leader", "Node id of the leader.", [(at, own) for at, _ in seen])
         counts = [(labelled(topic=topic.name), topic.partitions) for topic, number in led if number == 0]
-        text.family("kafka_topic_partitions", "gauge", "Partitions of the topic.", counts)
+        text.gauge("kafka_topic_partitions", "Partitions of the topic.", counts)
 
 
 def write_transactions(text: Text, open_s: Sequence[float]) -> None:
     """Append how many transactions are open, and for how long."""
-    text.family("redbroker_transactions_open", "gauge", "Open transactions.", [("", len(open_s))])
-    oldest = [("", max(open_s, default=0.0))]
-    text.family("redbroker_transaction_open_seconds", "gauge", "Age of the oldest open transaction.", oldest)
+    text.gauge("redbroker_transactions_open", "Open transactions.", len(open_s))
+    text.gauge("redbroker_transaction_open_seconds", "Age of the oldest open transaction.", max(open_s, default=0.0))
 
 
 def write_backlogs(text: Text, backlogs: Sequence[tuple[str, Backlog]]) -> None:
     """Append what share groups have to do, by their labels in other metrics."""
-    text.family(
-        "redbroker_share_records", "gauge", "Records of a share group that are not finished, by state.",
+    text.gauge(
+        "redbroker_share_records", "Records of a share group that are not finished, by state.",
         [(f'{labels[:-1]},state="{state}"}}', getattr(each, state)) for labels, each in backlogs for state in STATES],
     )  # fmt: skip
-    text.family(
-        "redbroker_share_waiting_seconds", "gauge", "Age of the oldest record that was never delivered.",
+    text.gauge(
+        "redbroker_share_waiting_seconds", "Age of the oldest record that was never delivered.",
         [(labels, each.waiting_s) for labels, each in backlogs],
     )  # fmt: skip
-    text.family(
-        "redbroker_share_finished_records_total", "counter", "Records that a share group has finished, or skipped.",
+    text.counter(
+        "redbroker_share_finished_records_total", "Records that a share group has finished, or skipped.",
         [(labels, each.next_offset - each.running - each.retrying) for labels, each in backlogs],
     )  # fmt: skip
 
@@ -107,27 +106,25 @@ def write_groups(text: Text, groups: Mapping[str, GroupLag], *, kafka_names: boo
             if lag.committed is not NO_COMMIT:
                 offsets.append((labels, lag.committed.offset))
             sums[name, at.topic] = sums.get((name, at.topic), 0) + lag.records
-    text.family("redbroker_group_lag_records", "gauge", "Records that are not committed.", lags)
-    text.family("redbroker_group_lag_seconds", "gauge", "Age of the oldest record that is not committed.", ages)
-    text.family("redbroker_group_committed_offset", "gauge", "Committed offset.", offsets)
+    text.gauge("redbroker_group_lag_records", "Records that are not committed.", lags)
+    text.gauge("redbroker_group_lag_seconds", "Age of the oldest record that is not committed.", ages)
+    text.gauge("redbroker_group_committed_offset", "Committed offset.", offsets)
     write_backlogs(text, backlogs)
     seen = [(name, each.group) for name, each in groups.items() if each.group is not None]
     members = [(name, len(group.members)) for name, group in seen]
-    text.family(
-        "redbroker_group_members", "gauge", "Group members.", [(labelled(group=name), n) for name, n in members]
-    )
+    text.gauge("redbroker_group_members", "Group members.", [(labelled(group=name), n) for name, n in members])
     states = [(labelled(group=name, state=group.state, type=group.type), 1) for name, group in seen]
-    text.family("redbroker_group_state", "gauge", "1 for the current state of the group.", states)
+    text.gauge("redbroker_group_state", "1 for the current state of the group.", states)
     epochs = [(labelled(group=name), group.epoch) for name, group in seen]
-    text.family("redbroker_group_epoch", "gauge", "Generation or epoch of the group.", epochs)
+    text.gauge("redbroker_group_epoch", "Generation or epoch of the group.", epochs)
     if kafka_names:
         renamed = [(labels.replace("{group=", "{consumergroup=", 1), value) for labels, value in lags]
-        text.family("kafka_consumergroup_lag", "gauge", "Records that are not committed.", renamed)
+        text.gauge("kafka_consumergroup_lag", "Records that are not committed.", renamed)
         renamed = [(labels.replace("{group=", "{consumergroup=", 1), value) for labels, value in offsets]
-        text.family("kafka_consumergroup_current_offset", "gauge", "Committed offset.", renamed)
-        text.family(
-            "kafka_consumergroup_lag_sum", "gauge", "Records of a topic that are not committed.",
+        text.gauge("kafka_consumergroup_current_offset", "Committed offset.", renamed)
+        text.gauge(
+            "kafka_consumergroup_lag_sum", "Records of a topic that are not committed.",
             [(labelled(consumergroup=name, topic=topic), lag) for (name, topic), lag in sums.items()],
         )  # fmt: skip
         renamed = [(labelled(consumergroup=name), count) for name, count in members]
-        text.family("kafka_consumergroup_members", "gauge", "Group members.", renamed)
+        text.gauge("kafka_consumergroup_members", "Group members.", renamed)

@@ -46,9 +46,9 @@ log = logging.getLogger("redbroker.broker.exporter")
 
 TRANSACTIONS_AT_ONCE = 100
 VOTERS_SHARE = 0.25
+"""How much of `metrics_timeout_ms` a voter that does not respond can take."""
 NUMBERS = re.compile(r"[0-9a-f-]{8,}|\d+")
 """Numbers, times and UUIDs."""
-"""How much of `metrics_timeout_ms` a voter that does not respond can take."""
 
 
 class Exporter:
@@ -88,32 +88,33 @@ class Exporter:
             version=version("redbroker"), python=platform.python_version(), node_id=broker.node_id,
             rack=broker.settings.rack or "",
         )  # fmt: skip
-        text.family("redbroker_worker_info", "gauge", "Version, node id and rack of the worker.", [(info, 1)])
-        text.family("redbroker_redis_up", "gauge", "1 if all Redis masters responded.", [("", int(self._up))])
-        losses = [("", broker.engine.topics.losses)]
-        text.family("redbroker_redis_losses_total", "counter", "How often Redis has lost all topics.", losses)
+        text.gauge("redbroker_worker_info", "Version, node id and rack of the worker.", [(info, 1)])
+        text.gauge("redbroker_redis_up", "1 if all Redis masters responded.", int(self._up))
+        text.counter(
+            "redbroker_redis_losses_total", "How often Redis has lost all topics.", broker.engine.topics.losses
+        )
         if self._cached_s > 0:
             age_s = time.monotonic() - self._cached_s
-            text.family("redbroker_observation_age_seconds", "gauge", "Age of the Redis metrics.", [("", age_s)])
+            text.gauge("redbroker_observation_age_seconds", "Age of the Redis metrics.", age_s)
         rebalances = list(broker.engine.groups.rebalances.items())[: broker.settings.metrics_groups_max]
-        text.family(
-            "redbroker_group_rebalances_total", "counter", "Rebalances that this worker has started.",
+        text.counter(
+            "redbroker_group_rebalances_total", "Rebalances that this worker has started.",
             [(labelled(group=name), count) for name, count in rebalances],
         )  # fmt: skip
-        text.family(
-            "redbroker_transactions_ended_total", "counter", "Transactions that this worker has ended.",
+        text.counter(
+            "redbroker_transactions_ended_total", "Transactions that this worker has ended.",
             [(labelled(result=result), count) for result, count in broker.engine.transactions.ended.items()],
         )  # fmt: skip
-        text.family(
-            "redbroker_redis_restarts_total", "counter", "Restarts of a master, or other servers at its address.",
+        text.counter(
+            "redbroker_redis_restarts_total", "Restarts of a master, or other servers at its address.",
             [(labelled(node=at), count) for at, (_, count) in self._restarts.items()],
         )  # fmt: skip
         broker.engine.storage.stats.write(text)
         broker.quotas.write(text)
         if ends := broker.engine.workers.certificates():
             first = min(ends, key=lambda address: ends[address])
-            text.family(
-                "redbroker_workers_certificate_expiry_timestamp_seconds", "gauge",
+            text.gauge(
+                "redbroker_workers_certificate_expiry_timestamp_seconds",
                 "When the first TLS certificate of all workers expires, in Unix time.",
                 [(labelled(worker=first), ends[first])],
             )  # fmt: skip
@@ -186,14 +187,14 @@ async def masters_text(
         (labelled(node=at), len(in_sync[at]) - 1 if at in in_sync else engine.durability.replicas(slot))
         for at, slot in engine.storage.slots().items()
     ]
-    text.family("redbroker_redis_replicas_counted", "gauge", "Replicas that acks=all waits for by default.", counted)
+    text.gauge("redbroker_redis_replicas_counted", "Replicas that acks=all waits for by default.", counted)
     owned = [address for address in masters if workers.coordinator(f"redis:{address}").node_id == workers.node_id]
     write_masters(text, masters, owned, rejections)
     if (free := await free_disk_bytes(broker.settings.storage_url)) is not None:
         samples = [(labelled(node=at), free) for at in owned]
-        text.family("redbroker_redis_disk_free_bytes", "gauge", "Free space on the disk of embedded Valkey.", samples)
+        text.gauge("redbroker_redis_disk_free_bytes", "Free space on the disk of embedded Valkey.", samples)
     if broker.settings.metrics_kafka_names:
-        write_kafka_health(text, copies_of(led, engine, masters, in_sync), is_controller=is_controller(engine))
+        write_kafka_health(text, copies_of(led, engine, masters, in_sync), is_controller=workers.is_controller())
     return text.encode()
 
 
@@ -217,11 +218,6 @@ def copies_of(
         slot = key_slot(key)
         required = engine.durability.copies(topic, slot)
         yield present.get(str(engine.storage.master_of(key)), 0), 1 + engine.durability.replicas(slot), required
-
-
-def is_controller(engine: Engine) -> bool:
-    """Whether this worker is the controller."""
-    return engine.workers.controller().node_id == engine.workers.node_id
 
 
 def different(names: list[str], most: int) -> list[str]:
@@ -266,17 +262,17 @@ async def read_state(broker: Broker, led: Sequence[tuple[Topic, int]]) -> bytes:
     readable = {name: each for name, each in zip(groups, lags, strict=True) if not isinstance(each, KafkaError)}
     write_groups(text, readable, kafka_names=settings.metrics_kafka_names)
     write_transactions(text, await open_transactions(engine, different(ids, settings.metrics_groups_max)))
-    text.family(
-        "redbroker_metrics_left_out", "gauge", "Partitions, groups and others without metrics, because of the limits.",
+    text.gauge(
+        "redbroker_metrics_left_out", "Partitions, groups and others without metrics, because of the limits.",
         [(labelled(kind=kind), count) for kind, count in excess.items()],
     )  # fmt: skip
-    if is_controller(engine):
-        text.family("redbroker_workers", "gauge", "Live workers.", [("", len(workers.live()))])
-        missing = [("", len(await workers.missing()))]
-        text.family("redbroker_workers_missing", "gauge", "Workers that have ended, but were not stopped.", missing)
-        text.family("kafka_brokers", "gauge", "Live workers.", [("", len(workers.live()))])
-        text.family("redbroker_topics", "gauge", "Topics.", [("", len(engine.topics.all()))])
-        text.family("redbroker_groups", "gauge", "Groups.", [("", len(engine.groups.listed.summaries))])
+    if workers.is_controller():
+        text.gauge("redbroker_workers", "Live workers.", len(workers.live()))
+        missing = len(await workers.missing())
+        text.gauge("redbroker_workers_missing", "Workers that have ended, but were not stopped.", missing)
+        text.gauge("kafka_brokers", "Live workers.", len(workers.live()))
+        text.gauge("redbroker_topics", "Topics.", len(engine.topics.all()))
+        text.gauge("redbroker_groups", "Groups.", len(engine.groups.listed.summaries))
     return text.encode()
 
 

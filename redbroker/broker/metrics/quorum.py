@@ -21,40 +21,35 @@ def write_quorum(text: Text, report: QuorumReport, *, kafka_names: bool) -> None
     """Append the state of the voters and shards."""
     state = report.state
     leader = NOTHING_LEADS if report.leader is None else report.leader
-    text.family(
-        "redbroker_quorum_voter_up", "gauge", "1 if the voter responded to this worker and belongs to the cluster.",
+    text.gauge(
+        "redbroker_quorum_voter_up", "1 if the voter responded to this worker and belongs to the cluster.",
         [(labelled(voter=voter, address=at), int(voter in report.voters)) for voter, at in state.voters.items()],
     )  # fmt: skip
-    text.family(
-        "redbroker_quorum_voter_heartbeat_seconds", "gauge", "Time since the last heartbeat of the leader.",
+    text.gauge(
+        "redbroker_quorum_voter_heartbeat_seconds", "Time since the last heartbeat of the leader.",
         [(labelled(voter=voter), each.silent_ms / 1000) for voter, each in report.voters.items()],
     )  # fmt: skip
-    text.family("redbroker_quorum_leader", "gauge", "Id of the voter that leads. -1: none does.", [("", leader)])
-    text.family("redbroker_quorum_term", "gauge", "Term of the voters.", [("", report.term)])
-    text.family(
-        "redbroker_quorum_copies_min", "gauge", "With fewer copies in sync, writes with acks=all stop.",
-        [("", state.copies_min)],
-    )  # fmt: skip
+    text.gauge("redbroker_quorum_leader", "Id of the voter that leads. -1: none does.", leader)
+    text.gauge("redbroker_quorum_term", "Term of the voters.", report.term)
+    text.gauge("redbroker_quorum_copies_min", "With fewer copies in sync, writes with acks=all stop.", state.copies_min)
     shards = [(labelled(shard=index), shard) for index, shard in enumerate(state.shards)]
-    text.family(
-        "redbroker_quorum_copy_in_sync", "gauge", "1 if the copy has all acknowledged records.",
+    text.gauge(
+        "redbroker_quorum_copy_in_sync", "1 if the copy has all acknowledged records.",
         [
             (labelled(shard=index, copy=copy), int(copy in shard.in_sync))
             for index, shard in enumerate(state.shards)
             for copy in shard.copies
         ],
     )  # fmt: skip
-    text.family(
-        "redbroker_quorum_epoch", "gauge", "Epoch of the shard.", [(labels, shard.epoch) for labels, shard in shards]
-    )
-    text.family(
-        "redbroker_quorum_elections_total", "counter", "Elections of a master since the cluster was created.",
+    text.gauge("redbroker_quorum_epoch", "Epoch of the shard.", [(labels, shard.epoch) for labels, shard in shards])
+    text.counter(
+        "redbroker_quorum_elections_total", "Elections of a master since the cluster was created.",
         [(labels, shard.epoch - 1) for labels, shard in shards],
     )  # fmt: skip
     if kafka_names:
         raft = "kafka_server_raft_metrics"
-        text.family(f"{raft}_current_leader", "gauge", "Id of the voter that leads. -1: none does.", [("", leader)])
-        text.family(f"{raft}_current_epoch", "gauge", "Term of the voters.", [("", report.term)])
+        text.gauge(f"{raft}_current_leader", "Id of the voter that leads. -1: none does.", leader)
+        text.gauge(f"{raft}_current_epoch", "Term of the voters.", report.term)
 
 
 def write_kafka_health(text: Text, led: Iterable[tuple[int, int, int]], *, is_controller: bool) -> None:
@@ -81,4 +76,4 @@ def write_kafka_health(text: Text, led: Iterable[tuple[int, int, int]], *, is_co
         f"{controller}_activecontrollercount": ("1 if this worker is the controller.", int(is_controller)),
     }
     for name, (help_, value) in values.items():
-        text.family(name, "gauge", help_, [("", value)])
+        text.gauge(name, help_, value)

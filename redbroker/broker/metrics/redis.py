@@ -45,26 +45,26 @@ def write_masters(
     """Append the metrics of the `owned` masters; of the others, only whether they respond and accept writes."""
     labels = {address: labelled(node=address) for address in masters}
     reachable = {address: master for address, master in masters.items() if master is not None}
-    text.family(
-        "redbroker_redis_node_up", "gauge", "1 if the master responded to this worker.",
+    text.gauge(
+        "redbroker_redis_node_up", "1 if the master responded to this worker.",
         [(labels[address], int(master is not None)) for address, master in masters.items()],
     )  # fmt: skip
-    text.family(
-        "redbroker_redis_rejects_writes", "gauge", "1 if the master rejects all writes, with the reason.",
+    text.gauge(
+        "redbroker_redis_rejects_writes", "1 if the master rejects all writes, with the reason.",
         [(labelled(node=at, reason=rejections[at]) if at in rejections else labels[at], int(at in rejections))
          for at in masters],
     )  # fmt: skip
-    text.family(
-        "redbroker_redis_answer_seconds", "gauge", "Response time of INFO, including the time in the queue.",
+    text.gauge(
+        "redbroker_redis_answer_seconds", "Response time of INFO, including the time in the queue.",
         [(labels[address], master.seconds) for address, master in reachable.items()],
     )  # fmt: skip
     infos = {address: reachable[address].info for address in owned if address in reachable}
     for field, (name, help_) in (GAUGES | COUNTERS).items():
         samples = [(labels[at], float(info[field])) for at, info in infos.items() if field in info]
-        kind = "counter" if field in COUNTERS else "gauge"
-        text.family(f"redbroker_redis_{name}", kind, help_, samples)  # type: ignore[arg-type]
-    text.family(
-        "redbroker_redis_replica_lag_bytes", "gauge", "Bytes that the replica is behind.",
+        write = text.counter if field in COUNTERS else text.gauge
+        write(f"redbroker_redis_{name}", help_, samples)
+    text.gauge(
+        "redbroker_redis_replica_lag_bytes", "Bytes that the replica is behind.",
         [
             (labelled(node=at, replica=replica), max(0, int(info.get("master_repl_offset", 0)) - offset))
             for at, info in infos.items()
@@ -73,7 +73,7 @@ def write_masters(
     )  # fmt: skip
     for name, (field, help_) in FILES.items():
         samples = [(labels[at], int(info.get(field, "ok") == "ok")) for at, info in infos.items()]
-        text.family(f"redbroker_redis_{name}", "gauge", f"1 if the last {help_} succeeded.", samples)
+        text.gauge(f"redbroker_redis_{name}", f"1 if the last {help_} succeeded.", samples)
 
 
 def replica_offsets(info: Mapping[str, str]) -> dict[str, int]:

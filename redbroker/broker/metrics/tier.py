@@ -36,19 +36,18 @@ def write_tier(text: Text, tier: WorkerTier, *, kafka_names: bool) -> None:
         return
     stats = tier.stats
     for name, help_ in COUNTERS.items():
-        text.family(f"redbroker_tier_{name}_total", "counter", help_, [("", getattr(stats, name))])
-    text.family(
-        "redbroker_tier_errors_total", "counter", "What failed, or a check that found lost records.",
+        text.counter(f"redbroker_tier_{name}_total", help_, getattr(stats, name))
+    text.counter(
+        "redbroker_tier_errors_total", "What failed, or a check that found lost records.",
         [(labelled(what=what), stats.failures[what]) for what in FAILURES],
     )  # fmt: skip
-    text.family("redbroker_tier_cache_bytes", "gauge", "Memory of the cache.", [("", tier.reader.nbytes)])
-    text.family(
-        "redbroker_tier_owner", "gauge", "1 if this cluster may write to its folder in the bucket.",
-        [("", int(tier.owner.owned))],
-    )  # fmt: skip
-    text.family(
-        "redbroker_tier_pauses", "gauge", "1 if it may not write for some minutes after a failover, or as a test.",
-        [("", int(tier.owner.pauses))],
+    text.gauge("redbroker_tier_cache_bytes", "Memory of the cache.", tier.reader.nbytes)
+    text.gauge(
+        "redbroker_tier_owner", "1 if this cluster may write to its folder in the bucket.", int(tier.owner.owned)
+    )
+    text.gauge(
+        "redbroker_tier_pauses", "1 if it may not write for some minutes after a failover, or as a test.",
+        int(tier.owner.pauses),
     )  # fmt: skip
     if kafka_names:
         for name, value in (
@@ -57,7 +56,7 @@ def write_tier(text: Text, tier: WorkerTier, *, kafka_names: bool) -> None:
             ("remotefetchbytes", stats.fetched_bytes),
             ("remotefetcherrors", stats.failures["read"]),
         ):
-            text.family(f"{KAFKA}_{name}_total", "counter", "See redbroker_tier_…", [("", value)])
+            text.counter(f"{KAFKA}_{name}_total", "See redbroker_tier_…", value)
 
 
 def write_tiered_partitions(
@@ -74,15 +73,13 @@ def write_tiered_partitions(
         for (topic, number), state in zip(partitions, states, strict=True)
         if isinstance(state, TierStatus)
     ]
-    text.family(
-        "redbroker_tier_bytes", "gauge", "Bytes in the bucket.", [(at, state.bucket_bytes) for _, at, state, _ in seen]
-    )
-    text.family(
-        "redbroker_tier_lag_bytes", "gauge", "Bytes that should be in the bucket already.",
+    text.gauge("redbroker_tier_bytes", "Bytes in the bucket.", [(at, state.bucket_bytes) for _, at, state, _ in seen])
+    text.gauge(
+        "redbroker_tier_lag_bytes", "Bytes that should be in the bucket already.",
         [(at, late.nbytes) for _, at, _, late in seen],
     )  # fmt: skip
-    text.family(
-        "redbroker_tier_lag_seconds", "gauge", "For how long records should be in the bucket already.",
+    text.gauge(
+        "redbroker_tier_lag_seconds", "For how long records should be in the bucket already.",
         [(at, late.seconds) for _, at, _, late in seen],
     )  # fmt: skip
     if kafka_names:
@@ -92,4 +89,4 @@ def write_tiered_partitions(
             lags[topic.name] = lags.get(topic.name, 0) + late.nbytes
         for name, values in (("remotelogsizebytes", sizes), ("remotecopylagbytes", lags)):
             samples = [(labelled(topic=topic), value) for topic, value in values.items()]
-            text.family(f"{KAFKA}_{name}", "gauge", "See redbroker_tier_…", samples)
+            text.gauge(f"{KAFKA}_{name}", "See redbroker_tier_…", samples)

@@ -126,6 +126,10 @@ class Workers:
             raise KafkaError(ErrorCode.BROKER_NOT_AVAILABLE, "There is no live worker.")
         return live[0]
 
+    def is_controller(self) -> bool:
+        """Whether this process is the controller."""
+        return bool(self.live()) and self.controller().node_id == self.node_id
+
     def any_tiered(self) -> bool:
         """Whether a live worker can use the bucket."""
         return any(TIER in dict(worker.features) for worker in self.live())

@@ -30,6 +30,7 @@ from redbroker.engine.groups.group_list import GroupList, ListedGroup, summary
 from redbroker.engine.groups.group_types import pack, unpack, wrong_type
 from redbroker.engine.groups.pauses import Pauses
 from redbroker.engine.keys import GroupKeys
+from redbroker.engine.log.log import values
 from redbroker.engine.scripts import script
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import HeartbeatResponse
@@ -203,27 +204,19 @@ class Groups:
 
     async def describe(self, names: Iterable[str]) -> list[Group | KafkaError | None]:
         """`get` for many groups; a group whose Redis master does not respond has an error."""
-        found = await asyncio.gather(*(self.get(name) for name in names), return_exceptions=True)
-        for each in found:
-            if isinstance(each, BaseException) and not isinstance(each, KafkaError):
-                raise each
-        return found  # type: ignore[return-value]
+        return await values(map(self.get, names))
 
     async def delete(self, names: Sequence[str]) -> list[KafkaError | None]:
         """Delete empty groups and their offsets. Returns NON_EMPTY_GROUP, GROUP_ID_NOT_FOUND or None for each."""
 
-        async def delete(name: str) -> KafkaError | None:
-            try:
-                group = await self.get(name)
-                if isinstance(group, ShareGroup) and not group.members:
-                    read_topics = [topic for topic in map(self._topics.get, group.read_topics) if topic]
-                    await self._shares.forget(name, read_topics)
-                await self._delete(name, 0, b"")
-            except KafkaError as error:
-                return error
-            return None
+        async def delete(name: str) -> None:
+            group = await self.get(name)
+            if isinstance(group, ShareGroup) and not group.members:
+                read_topics = [topic for topic in map(self._topics.get, group.read_topics) if topic]
+                await self._shares.forget(name, read_topics)
+            await self._delete(name, 0, b"")
 
-        return await asyncio.gather(*map(delete, names))
+        return await values(map(delete, names))
 
     async def delete_unused(self, name: str, version: bytes) -> None:
         """Delete a group that has neither members nor offsets, if its version is still this one."""

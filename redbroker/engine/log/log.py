@@ -31,6 +31,7 @@ from redbroker.engine.log.watermark import Watermark
 from redbroker.engine.scripts import script
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.folded_log import FoldedLog
+from redbroker.types import portions
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
@@ -633,14 +634,12 @@ class Log:
 
     async def open_partitions(self, topic: Topic, first: int = 0) -> None:
         """Create the logs of a new topic, or of its partitions from `first` on. Existing logs are kept."""
-        numbers = range(first, topic.partitions)
-        for at in range(0, len(numbers), OPEN_AT_ONCE):
-            await asyncio.gather(*(self.partitions.open(topic, number) for number in numbers[at : at + OPEN_AT_ONCE]))
+        for numbers in portions(range(first, topic.partitions), OPEN_AT_ONCE):
+            await asyncio.gather(*(self.partitions.open(topic, number) for number in numbers))
 
     async def drop_partitions(self, topic: Topic) -> None:
         """Delete the logs of a deleted topic. Those of a newer topic with the same name are kept."""
-        for at in range(0, topic.partitions, OPEN_AT_ONCE):
-            numbers = range(at, min(at + OPEN_AT_ONCE, topic.partitions))
+        for numbers in portions(range(topic.partitions), OPEN_AT_ONCE):
             await asyncio.gather(*(self.partitions.drop(topic, number) for number in numbers))
 
 

@@ -18,7 +18,7 @@ from redbroker.background import Tasks
 from redbroker.engine.cluster.configs import dlq_of
 from redbroker.engine.log.log import Append, Read
 from redbroker.engine.shares.shares import EXHAUSTED
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode, KafkaError, raised
 from redbroker.wire.records import HEADER_BYTES, Record, build_batch, iter_records, read_header
 
 if TYPE_CHECKING:
@@ -105,8 +105,7 @@ class DeadLetters:
             number = share.partition.name.partition % target.partitions
             entry = Append.of(target, number, build_batch(batch))
             [result] = await self._log.append([entry], acks=-1, timeout_ms=TIMEOUT_MS)
-            if isinstance(result, KafkaError):
-                raise result
+            raised(result)
             offset += len(batch)
 
     async def _records(self, share: SharePartition, first: int, last: int) -> tuple[dict[int, Record], int]:

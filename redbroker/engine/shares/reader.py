@@ -27,7 +27,7 @@ from redbroker.engine.log.log import Read
 from redbroker.engine.log.partitions import split
 from redbroker.engine.log.reading import belongs
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits, ShareState
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode, KafkaError, raised
 from redbroker.kafka_configs.share_groups import by_duration_ms
 from redbroker.wire.records import read_header
 
@@ -302,16 +302,12 @@ class ShareReader:
     async def _first_offset(self, source: Source) -> int:
         """Where the rules let a group begin."""
         topic, number, reset = *source.share.topic_partition, self._rules().begin
-        [bounds] = await self._log.bounds([(topic, number)])
-        if isinstance(bounds, KafkaError):
-            raise bounds
+        [bounds] = map(raised, await self._log.bounds([(topic, number)]))
         if reset == "earliest":
             return bounds.log_start_offset
         if reset != "latest":
             since_ms = int(time.time() * 1000) - by_duration_ms(reset)
-            [found] = await self._log.find_time([(topic, number, since_ms)])
-            if isinstance(found, KafkaError):
-                raise found
+            [found] = map(raised, await self._log.find_time([(topic, number, since_ms)]))
             if found is not None:
                 return found[0]
         return bounds.high_watermark

@@ -31,6 +31,7 @@ from urllib.parse import unquote, urlsplit
 from redbroker.engine.storage import StorageError
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.timeouts import timeout
+from redbroker.types import portions
 
 if TYPE_CHECKING:
     from obstore import ObjectMeta
@@ -121,8 +122,7 @@ class Bucket:
 
     async def delete(self, paths: Sequence[str]) -> None:
         """Delete objects. Missing ones are ignored."""
-        for first in range(0, len(paths), PAGE):
-            some = paths[first : first + PAGE]
+        for some in portions(paths, PAGE):
             try:
                 await self._delete(some)
             except MissingObject:  # only S3 ignores them

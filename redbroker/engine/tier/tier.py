@@ -108,7 +108,7 @@ class WorkerTier:
             await self._storage.run(script("tier_open"), (self._keys.tier,), (bucket.url, before))
         storage, partitions, settings = self._storage, self._partitions, self._settings
         failed = partial(self.stats.failed, "copy")
-        self.owner = Owner(storage, self._keys, bucket, self._cluster_id, self._is_controller, failed=failed)
+        self.owner = Owner(storage, self._keys, bucket, self._cluster_id, self._workers.is_controller, failed=failed)
         self._snapshots = Snapshots(storage, settings.key_prefix, bucket, self._cluster_id, self.owner)
         restoring = Restoring(storage, settings.key_prefix, bucket, self._cluster_id, self._snapshots)
         self.reader = TierReader(storage, bucket, self._cluster_id, settings, self.stats, restoring)
@@ -138,7 +138,7 @@ class WorkerTier:
             checking = Checking(self._storage, self._settings, self._topics, self.bucket, self._cluster_id, delete=True)
             await asyncio.gather(
                 self.copying.run(self._own_partitions),
-                self.cleaning.run(self._own_partitions, self._is_controller),
+                self.cleaning.run(self._own_partitions, self._workers.is_controller),
                 checking.watch(self._own_partitions, self.stats),
                 self._write_snapshots(),
                 share_failures(self._storage, self._keys, self._workers, self.stats),
@@ -148,9 +148,6 @@ class WorkerTier:
         """Whether this process may copy records to the bucket, and delete objects. See `Owner.may_write`."""
         return self.owner is not None and await self.owner.may_write()
 
-    def _is_controller(self) -> bool:
-        return bool(self._workers.live()) and self._workers.controller().node_id == self._workers.node_id
-
     async def _write_snapshots(self) -> None:
         """Write a snapshot every minute, in one worker. Each worker checks the owner, also if it copies nothing.
 
@@ -158,7 +155,7 @@ class WorkerTier:
         """
         while self._snapshots is not None:
             try:
-                if await self.may_write() and self._is_controller():
+                if await self.may_write() and self._workers.is_controller():
                     await self._snapshots.write(int(time.time() * 1000))
             except KafkaError as error:
                 if error.code is ErrorCode.INCONSISTENT_CLUSTER_ID:

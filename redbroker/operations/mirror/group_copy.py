@@ -12,8 +12,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.engine.groups.offsets import MIRRORED, NO_COMMIT, Commit, field
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.operations.lookups import raised
+from redbroker.errors import ErrorCode, KafkaError, raised
 from redbroker.types import TopicPartition, portions
 
 if TYPE_CHECKING:

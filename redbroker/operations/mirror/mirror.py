@@ -21,9 +21,8 @@ from uuid import UUID
 
 from redbroker.engine.cluster.mirrors import MirrorSigns
 from redbroker.engine.cluster.topic import FINISHED
-from redbroker.errors import ErrorCode, KafkaError, UsageError
+from redbroker.errors import ErrorCode, KafkaError, UsageError, raised
 from redbroker.folded_log import FoldedLog
-from redbroker.operations.lookups import raised
 from redbroker.operations.mirror.config_copy import COPIED, ConfigCopy
 from redbroker.operations.mirror.copies import CREATED_AGAIN, TAKEN, Copies
 from redbroker.operations.mirror.group_copy import GroupCopy

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING
 from redbroker.engine.cluster.producer_ids import TRANSACTIONAL_FROM
 from redbroker.engine.log.compression import AutoCompression, compressed_batch
 from redbroker.engine.log.log import Append
-from redbroker.operations.lookups import raised
-from redbroker.types import TopicPartition
+from redbroker.errors import raised
+from redbroker.types import TopicPartition, portions
 from redbroker.wire.record_set import add_record
 from redbroker.wire.records import CONTROL, batch_of_payload
 
@@ -69,9 +69,7 @@ class PartitionCopy:
 
         INVALID_PRODUCER_EPOCH means that another mirror has claimed the partition.
         """
-        appends = list(self._batches(records, end))
-        for first in range(0, len(appends), AT_ONCE):
-            some = appends[first : first + AT_ONCE]
+        for some in portions(list(self._batches(records, end)), AT_ONCE):
             results = await self._log.append(some, acks=-1, timeout_ms=TIMEOUT_MS)
             for append, result in zip(some, results, strict=True):
                 raised(result)

@@ -12,9 +12,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, NamedTuple, TypeVar
 
-from redbroker.errors import ErrorCode, KafkaError, UsageError
-from redbroker.operations.lookups import raised
-from redbroker.types import TopicPartition, record_name
+from redbroker.errors import ErrorCode, KafkaError, UsageError, raised
+from redbroker.types import TopicPartition, portions, record_name
 from redbroker.wire.record_set import Record
 
 __all__ = ["Source", "Written"]
@@ -176,8 +175,7 @@ class Source:
         listed = await self._answer(self._admin.list_consumer_groups(request_timeout=TIMEOUT_S))
         names = [group.group_id for group in listed.valid]
         found: dict[str, dict[TopicPartition, int] | KafkaError] = {}
-        for first in range(0, len(names), GROUPS_AT_ONCE):
-            some = names[first : first + GROUPS_AT_ONCE]
+        for some in portions(names, GROUPS_AT_ONCE):
             found.update(zip(some, await asyncio.gather(*map(self._committed_by, some)), strict=True))
         return found
 
