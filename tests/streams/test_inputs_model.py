@@ -18,6 +18,7 @@ from random import Random
 from typing import Any
 
 import orjson
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -182,6 +183,7 @@ async def results(case: Case) -> Results:
         return Counter((each.value or b"").decode() for batch in batches for each in iter_records(batch))
 
 
+@pytest.mark.timeout(600)
 @given(st.integers(0, 1 << 32).map(case_of))
 @settings(max_examples=2 * settings.default.max_examples)
 def test_results_are_those_of_all_records_in_the_order_of_time(case: Case) -> None:

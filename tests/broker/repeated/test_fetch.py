@@ -102,7 +102,8 @@ async def following(server: Server, **fields: Any) -> tuple[Consumer, asyncio.Ta
     await append(server.engine)
     await consumer.fetch(0)
     answer = asyncio.create_task(consumer.fetch(1))
-    await asyncio.sleep(0.05)
+    tail = server.engine.log.partitions.get(topic_of(server.engine), 0).keys.tail
+    await until(lambda: answer.done() or server.engine.announcements.awaited(tail))
     await append(server.engine)
     await answer
     answer = asyncio.create_task(consumer.fetch(2))
