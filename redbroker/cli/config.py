@@ -21,6 +21,7 @@ from redbroker.errors import ErrorCode, KafkaError, UsageError, did_you_mean
 from redbroker.kafka_configs.tables import BROKER_CONFIGS, OWN_DYNAMIC, RULES
 from redbroker.kafka_configs.values import HIDDEN, without_units
 from redbroker.logs import printable
+from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -104,14 +105,15 @@ def of_cluster(
 
 def _load(path: Path) -> dict[str, str]:
     """Return the configs in a file, and report its other names."""
-    from redbroker.operations.config_files import read_file
+    from redbroker.operations.config_files import is_name, read_file
 
     configs, others = read_file(path)
     if others:
-        sentence = f"note: not loaded, because the cluster does not store them: {', '.join(others)}"
-        print(printable(sentence), file=sys.stderr)
+        shown = [name for name in others if is_name(name)]
+        shown += [counted(len(others) - len(shown), "other line")] if shown != others else []
+        print(f"note: not loaded, because the cluster does not store them: {', '.join(shown)}", file=sys.stderr)
     for name in others:
-        if name not in BROKER_CONFIGS and (meant := get_close_matches(name, [*RULES, *BROKER_CONFIGS], 1, TYPO)):
+        if name not in BROKER_CONFIGS and (meant := get_close_matches(name[:100], [*RULES, *BROKER_CONFIGS], 1, TYPO)):
             print(printable(f"warning: {name} is not a config; did you mean {meant[0]}?"), file=sys.stderr)
     if others and not configs:
         raise UsageError(f"{path} has no config of the cluster; `redbroker cluster config` shows their names")

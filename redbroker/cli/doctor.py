@@ -91,7 +91,10 @@ def _print(facts: dict[str, Any], findings: list[Finding], *, strict: bool) -> N
         facts = {**facts, "replicas": f"{facts['replicas']} ({KNOWN_FROM[source]})"}
         del facts["replicas_known_from"]
     if own := facts.get("own_rules"):
-        facts = {**facts, "own_rules": f"{', '.join(own)} (in single processes; see redbroker cluster config)"}
+        facts = {
+            **facts,
+            "own_rules": f"{', '.join(own)} (only in processes with these settings; see redbroker cluster config)",
+        }
     for name, value in facts.items():
         if isinstance(value, dict):
             value = [f"{each} {number}" for each, number in value.items()]

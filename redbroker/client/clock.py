@@ -39,6 +39,10 @@ class Clock:
         """Wait for an interval."""
         await asyncio.sleep(seconds)
 
+    async def sleep_at_least(self, seconds: float) -> None:
+        """The same for cleaning up, which may be late. A test that moves its clock by a year does not stop for it."""
+        await asyncio.sleep(seconds)
+
     async def sleep_until(self, due_ms: int) -> None:
         """Wait until `now_ms` is `due_ms`."""
         while (left_ms := due_ms - self.now_ms()) > 0:  # noqa: ASYNC110
@@ -51,6 +55,7 @@ class ManualClock(Clock):
     def __init__(self, now_ms: int = 1_767_225_600_000) -> None:
         self._now_ms = now_ms
         self._sleeps: dict[asyncio.Future[None], int] = {}  # when each one ends
+        self._may_be_late: dict[asyncio.Future[None], int] = {}
         self._timeouts: dict[asyncio.Timeout, int] = {}  # when each one expires
 
     def now_ms(self) -> int:
@@ -74,7 +79,7 @@ class ManualClock(Clock):
         if seconds < 0:
             raise ValueError(f"seconds = {seconds} is wrong: a clock cannot go back.")
         self._now_ms += round(seconds * 1000)
-        for sleep, due_ms in self._sleeps.items():
+        for sleep, due_ms in (self._sleeps | self._may_be_late).items():
             if due_ms <= self._now_ms and not sleep.done():
                 sleep.set_result(None)
         for running in [each for each, due_ms in self._timeouts.items() if due_ms <= self._now_ms]:
@@ -94,11 +99,17 @@ class ManualClock(Clock):
     async def sleep(self, seconds: float) -> None:
         await self.sleep_until(self._now_ms + round(seconds * 1000))
 
+    async def sleep_at_least(self, seconds: float) -> None:
+        await self._sleep_in(self._may_be_late, self._now_ms + round(seconds * 1000))
+
     async def sleep_until(self, due_ms: int) -> None:
+        await self._sleep_in(self._sleeps, due_ms)
+
+    async def _sleep_in(self, sleeps: dict[asyncio.Future[None], int], due_ms: int) -> None:
         if due_ms > self._now_ms:
             sleep: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._sleeps[sleep] = due_ms
+            sleeps[sleep] = due_ms
             try:
                 await sleep
             finally:
-                del self._sleeps[sleep]
+                del sleeps[sleep]

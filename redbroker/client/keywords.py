@@ -164,7 +164,8 @@ class Sending(TypedDict, total=False):
     retry_backoff_max_ms: int
     """Maximum pause between two retries."""
     transaction_timeout_ms: int
-    """A transaction that is open for longer is aborted. Consumers wait for open ones."""
+    """A transaction that is open for longer is aborted. Consumers wait for open ones. The default is at most the
+    cluster's transaction.max.timeout.ms."""
     partitioner: Literal["murmur2"] | Partitioner
     """murmur2, as in Java clients, or a function (topic, key, partitions) -> partition."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
@@ -18,13 +19,19 @@ from redbroker.kafka_configs.values import HIDDEN, as_text, without_units
 from redbroker.text_files import as_utf8, env_value
 
 FILE_BYTES_MAX = 1_048_576
-LINE = re.compile(r"(?:export\s+|-\s+)?([A-Za-z][\w.-]*)\s*[=:](.*)")
+LINE = re.compile(r"(?:export\s+|-\s+)?([A-Za-z][\w.-]*)(?:\s*[=:]|\s)(.*)")
+NAME = re.compile(r"[a-z]{1,20}([._][a-z]{1,20}){1,9}|[A-Z]{1,20}(_[A-Z]{1,20}){1,9}")
 SETTING_OF = {config: name for name, config in RULES.items()}
 
 
 def config_name(name: str) -> str:
     """Return `num.partitions` for `num_partitions` and `REDBROKER_NUM_PARTITIONS`, and other names unchanged."""
     return RULES.get(setting_name(name), name)
+
+
+def is_name(text: str) -> bool:
+    """Whether a message can show this text. A password in base64 also looks like NAME=VALUE."""
+    return setting_name(text) in Settings.model_fields or text in BROKER_CONFIGS or bool(NAME.fullmatch(text))
 
 
 def broker_configs(given: Mapping[str, str]) -> dict[str, str]:
@@ -42,7 +49,11 @@ def read_file(path: Path) -> tuple[dict[str, str], list[str]]:
     It is a file with settings (TOML or `.env`), Kafka's `server.properties`, or the JSON of `redbroker cluster config`.
     """
     configs, others = {}, []
-    for written, value in _pairs(_text(path), path):
+    try:
+        pairs = list(_pairs(_text(path), path))
+    except RecursionError:
+        raise UsageError(f"{path} has too many levels for a file with configs") from None
+    for written, value in pairs:
         name = config_name(written)
         config = BROKER_CONFIGS.get(name)
         if config is None or not (config.dynamic or config.synonyms) or value is None:
@@ -71,7 +82,7 @@ def _in_ms(configs: Mapping[str, str], path: Path) -> dict[str, str]:
 
 def _text(path: Path) -> str:
     try:
-        with path.expanduser().open("rb") as file:
+        with open(os.path.expanduser(path), "rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error.strerror}") from None
@@ -84,7 +95,7 @@ def _pairs(text: str, path: Path) -> Iterator[tuple[str, Any]]:
     """The names and values in a file. Errors show no line, because it can contain a password."""
     with contextlib.suppress(orjson.JSONDecodeError):
         return _of_json(orjson.loads(text), path)
-    with contextlib.suppress(tomllib.TOMLDecodeError, RecursionError):
+    with contextlib.suppress(ValueError):
         return _flat(tomllib.loads(text))
     return _of_lines(text, path)
 

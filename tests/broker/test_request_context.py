@@ -17,8 +17,6 @@ from tests.support.requests import error_codes
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
-
 CHANGING = {Operation.CREATE, Operation.DELETE, Operation.ALTER, Operation.ALTER_CONFIGS, Operation.CLUSTER_ACTION}
 CHANGE_NOTHING = {"AddPartitionsToTxn", "ElectLeaders"}
 CONFIG = {"name": "retention.ms", "value": "5", "config_operation": 0}

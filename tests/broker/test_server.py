@@ -27,8 +27,6 @@ from tests.support.raw import (
 )
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.fixture
 def anyio_backend(either_loop: Any) -> Any:

@@ -64,6 +64,7 @@ def test_all_rules_are_shown_with_their_source_whatever_the_settings_of_the_comm
     ("words", "reason"),
     [
         ("num.partitions=0", "num.partitions = '0' is wrong: the minimum is 1"),
+        ("offset.metadata.max.bytes=0", "apps with the SDK count deliveries"),
         ("num.partitions=", "expected a whole number"),
         ("group.share.isolation.level=all", "expected read_uncommitted or read_committed"),
         ("group.consumer.heartbeat.interval.ms=45s", "must be less than group.consumer.session.timeout.ms (45000)"),
@@ -91,6 +92,8 @@ def test_a_file_is_loaded_and_the_output_can_be_loaded_again(tmp_path) -> None:
     assert stored() == {"num.partitions": "6", "auto.create.topics.enable": "false"}
     file.write_text("num.partition=3")
     assert "did you mean num.partitions?" in command("cluster", "config", "--load", str(file)).err
+    file.write_text("c2VjcmV0_UGFzc3dvcmQ==")
+    assert "c2VjcmV0" not in command("cluster", "config", "--load", str(file)).err
     file.write_text(loaded.out)
     command("cluster", "config", "--unset", "num_partitions")
     assert command("cluster", "config", "--load", str(file), "--format", "json").json == loaded.json

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
-import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -62,7 +61,6 @@ def test_all_keys_of_one_owner_are_in_one_slot(owner: tuple[str, Any]) -> None:
     assert len({key_slot(key) for key in found}) == 1
 
 
-@pytest.mark.anyio
 async def test_a_group_named_by_a_number_keeps_its_members_when_its_key_changes(valkey: Server) -> None:
     """In earlier versions, it was `{g:7}:state`, which is also the state of partition 7 of the topic `g`."""
     settings = Settings(storage_url=valkey.url, group_initial_rebalance_delay_ms=0)
@@ -81,7 +79,6 @@ async def test_a_group_named_by_a_number_keeps_its_members_when_its_key_changes(
         assert not isinstance(bounds, KafkaError)
 
 
-@pytest.mark.anyio
 async def test_a_group_begins_again_after_some_of_its_keys_were_evicted(valkey: Server) -> None:
     async with Engine.open(Settings(storage_url=valkey.url, group_initial_rebalance_delay_ms=0)) as engine:
         for lost in ("state", "head"):

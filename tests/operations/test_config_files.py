@@ -13,7 +13,7 @@ listeners=PLAINTEXT://:9092,\\
     CONTROLLER://:9093
 num.partitions = 12
 auto.create.topics.enable: FALSE
-log.retention.hours=1
+log.retention.hours 1
 log.retention.minutes=2
 """
 ENV = """export REDBROKER_NUM_PARTITIONS="12"
@@ -42,8 +42,9 @@ def test_all_formats_have_the_same_result(tmp_path, text, encoding):
         ("[1]", "JSON without configs"),
         ("num_partitions = 2026-12-25", "num_partitions in"),
         ("#" * 2_000_000, "too large"),
+        ("a." * 2_000 + "b = 1", "too many levels"),
     ],
-    ids=["line", "hours", "json", "date", "size"],
+    ids=["line", "hours", "json", "date", "size", "levels"],
 )
 def test_an_error_names_the_place_and_shows_no_line(tmp_path, text, reason):
     (tmp_path / "file").write_text(text)

@@ -13,7 +13,7 @@ from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Read, ReadResult
-from redbroker.operations.lookups import raised
+from redbroker.errors import raised
 
 
 def engine_on(server: Any, **settings: Any) -> AbstractAsyncContextManager[Engine]:

@@ -82,6 +82,12 @@ async def test_a_client_can_forbid_for_itself_what_the_cluster_allows(engine: En
         assert await engine.own_rules.read() == {}
 
 
+async def test_the_default_timeout_of_transactions_fits_the_rule(engine: Engine) -> None:
+    await change("--set transaction.max.timeout.ms=30s")
+    async with Producer() as producer, producer.transaction() as transaction:
+        await transaction.send("orders", b"first")
+
+
 async def test_a_shorter_interval_of_retention_does_not_wait_for_the_longer_one(engine: Engine) -> None:
     await engine.topics.create("orders", 1, {"retention.ms": 1})
     async with Producer() as producer:
@@ -140,7 +146,7 @@ async def test_own_settings_are_logged_listed_and_compared(engine: Engine, caplo
     move = "redbroker cluster config --set num.partitions="
     assert f"num_partitions=2 applies only to this process. For all: {move}2" in caplog.messages
     assert "2 in worker 127.0.0.1:19092" in (await run("cluster config")).out
-    assert "num.partitions=2 (in single processes" in (await run("doctor")).out
+    assert "num.partitions=2 (only in processes" in (await run("doctor")).out
     assert await notes() == []  # `doctor --strict` accepts what it has accepted before
 
     async with Connection(num_partitions=6):

@@ -21,7 +21,7 @@ from tests.support.streams import until_settled
 from tests.support.waiting import until
 from tests.system.faults.stream_clients import wrong_results
 
-pytestmark = [pytest.mark.anyio, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 RECORDS = 200_000
 PROCESS_MB = 250

@@ -78,7 +78,10 @@ class ProducerConfig(ClientConfig):
         " transaction of its predecessor at once. Unset: a random name.",
     )
     transaction_timeout_ms: int = Field(
-        60_000, ge=1, description="A transaction that is open for longer is aborted. Consumers wait for open ones."
+        60_000,
+        ge=1,
+        description="A transaction that is open for longer is aborted. Consumers wait for open ones. The default is at"
+        " most the cluster's transaction.max.timeout.ms.",
     )
     partitioner: Literal["murmur2"] | Partitioner = Field(
         "murmur2", description="murmur2, as in Java clients, or a function (topic, key, partitions) -> partition."

@@ -168,7 +168,9 @@ class KnownTopics:
             late = f"Topic {name} was not found within {self._timeout_s:g} s (max_block_ms, delivery_timeout_ms)"
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"{late}; last error: {failure}") from None
         if topic is None:
-            missing = f"Topic {name} does not exist, and auto_create_topics is off. Fix: redbroker topic create {name}"
+            allowed_here = self._topics.configs.own_settings.auto_create_topics
+            off = "the cluster's auto.create.topics.enable" if allowed_here else "auto_create_topics"
+            missing = f"Topic {name} does not exist, and {off} is off. Fix: redbroker topic create {name}"
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, missing)
         return topic
 

@@ -221,6 +221,8 @@ class TransactionalSession:
         if self._fenced is not None:
             raise self._fenced
         state, timeout_ms = self.state, self._config.transaction_timeout_ms
+        if timeout_ms == type(self._config).model_fields["transaction_timeout_ms"].default:
+            timeout_ms = min(timeout_ms, state.engine.settings.transaction_timeout_ms_max)
         known = None if state.producer.id < 0 else state.producer
         try:
             state.producer = await self._transactions.init_producer(self.name, timeout_ms, known, outlives_restore=True)

@@ -11,9 +11,9 @@ of the engine, which all its parts share. So a part reads such a setting when it
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from redbroker.config import Settings
+from redbroker.config import DEFAULTS, Settings
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, OWN_DYNAMIC, RULES
 from redbroker.kafka_configs.values import group_settings, parse_broker_config, parse_group_config, readable
@@ -24,13 +24,11 @@ if TYPE_CHECKING:
 
 BROKER_CONFIGS_MAX = 1_000
 NONE: Mapping[str, str] = {}
+METADATA_MIN = 2_048
 DLQ_PREFIX = RULES["group_share_dlq_prefix"]
-INTERVALS = (
+ORDERS = (
     ("group_consumer_heartbeat_interval_ms", "group_consumer_session_timeout_ms", 1),
     ("group_share_heartbeat_interval_ms", "group_share_session_timeout_ms", 1),
-)
-ORDERS = (
-    *INTERVALS,
     ("group_min_session_timeout_ms", "group_max_session_timeout_ms", 0),
     ("memory_throttle_share", "memory_refuse_share", 0),
     ("num_partitions", "partitions_max", 0),
@@ -89,10 +87,7 @@ class Configs:
         others = {name: value for name, value in set.items() if name not in BROKER_CONFIGS}  # for plugins of clients
         before, usable = self._settings.model_copy(update={}), readable(BROKER_CONFIGS, set)
         self.broker = others | {name: value for name, value in usable.items() if not _wrong_rule(name, value)}
-        ruled = vars(self._ruled_by(self.broker))
-        for heartbeat, session, _ in INTERVALS:  # a rule can contradict a setting that only this process has
-            if ruled[heartbeat] >= ruled[session] and self.broker.keys() & {RULES[heartbeat], RULES[session]}:
-                ruled[heartbeat] = ruled[session] // 3
+        ruled = _without_contradictions(self._ruled_by(self.broker), self.broker)
         vars(self._settings).update({name: ruled[name] for name in RULES})
         self._durability.use_broker_configs(self.broker)
         by_group: dict[str, dict[str, str]] = {}
@@ -177,6 +172,21 @@ class Configs:
                 yield f"This does not fit the configs of the group {group}: {problem}"
 
 
+def _without_contradictions(settings: Settings, broker: Mapping[str, str]) -> dict[str, Any]:
+    """Return the values of the settings. The process that has set a rule did not know the settings of this one.
+
+    A setting that contradicts a rule gets its default. If two rules were changed at the same time, the higher one wins.
+    """
+    values = dict(vars(settings))
+    for lower, higher, gap in ORDERS:
+        own = [name for name in (lower, higher) if RULES.get(name) not in broker]
+        if len(own) < 2 and higher in RULES and values[lower] + gap > values[higher]:
+            values |= {name: DEFAULTS[name] for name in own}
+            if values[lower] + gap > values[higher]:
+                values[lower] = values[higher] // 3 if gap else values[higher]
+    return values
+
+
 def _wrong_rule(name: str, value: str) -> str | None:
     """Return why a rule of the cluster cannot have this value."""
     try:
@@ -184,6 +194,8 @@ def _wrong_rule(name: str, value: str) -> str | None:
             Settings.model_fields[str(OWN_DYNAMIC[name].setting)].parse(value)
     except ValueError as reason:
         return str(reason)
+    if name == RULES["offset_metadata_characters_max"] and int(value) < METADATA_MIN:
+        return f"the minimum is {METADATA_MIN}, because apps with the SDK count deliveries in this metadata"
     return None
 
 

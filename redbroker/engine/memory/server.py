@@ -23,12 +23,15 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any
 
-import fakeredis
 import orjson
 from lupa import lua51
 
+from redbroker.engine.memory.unmocked import real_redis_py
 from redbroker.engine.scripts import Script
 from redbroker.engine.storage import Argument
+
+with real_redis_py():
+    import fakeredis
 
 INFO = b"role:master\r\nconnected_slaves:0\r\nmaster_replid:%b\r\n" % (b"0" * 40)
 INTEGERS = {b"h": "h", b"H": "H", b"i4": "i", b"I4": "I", b"i8": "q"}
@@ -70,9 +73,10 @@ class MemoryServer:
         """How many entries all streams have received."""
         server = fakeredis.FakeServer()
         server.dbs[0] = ClockedDatabase(server.lock, now_ms)
-        client: Any = fakeredis.FakeRedis(server=server, protocol=2)
-        self._connection = client.connection_pool.make_connection()
-        self._connection.connect()
+        with real_redis_py():
+            client: Any = fakeredis.FakeRedis(server=server, protocol=2)
+            self._connection = client.connection_pool.make_connection()
+            self._connection.connect()
         self._lock = server.lock
         self._execute: Callable[..., Any] = self._send
         with contextlib.suppress(Exception):  # a later fakeredis may have other private methods

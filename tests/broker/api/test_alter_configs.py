@@ -13,8 +13,6 @@ from redbroker.engine.keys import MetaKeys
 from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker, only
 
-pytestmark = pytest.mark.anyio
-
 RESOURCE = API.request.struct("resources")
 ENTRY = API.request.struct("resources.configs")
 TOPIC, BROKER, LOGGER, GROUP = 2, 4, 8, 32

@@ -11,8 +11,6 @@ from redbroker.errors import ErrorCode
 from redbroker.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
 from tests.support.worker import DirectWorker, only
 
-pytestmark = pytest.mark.anyio
-
 RESOURCE = API.request.struct("resources")
 TOPIC, BROKER, LOGGER, METRICS, GROUP = 2, 4, 8, 16, 32
 

@@ -10,8 +10,6 @@ from redbroker.broker.api.incremental_alter_configs import API
 from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker
 
-pytestmark = pytest.mark.anyio
-
 RESOURCE = API.request.struct("resources")
 ENTRY = API.request.struct("resources.configs")
 TOPIC, BROKER, LOGGER, GROUP = 2, 4, 8, 32

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
-
 from redbroker.broker.api.list_config_resources import API
 from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker
-
-pytestmark = pytest.mark.anyio
 
 TOPIC, BROKER, LOGGER, METRICS, GROUP = 2, 4, 8, 16, 32
 

@@ -40,7 +40,6 @@ def test_the_log_directory_is_the_storage_url_without_password(url: str, expecte
     assert log_dir(Settings(storage_url=url)) == expected  # type: ignore[call-arg]  # all others have defaults
 
 
-@pytest.mark.anyio
 async def test_every_worker_returns_the_address_and_rack_of_another_worker(workers: list[DirectWorker]) -> None:
     other = workers[1].engine.workers
     resource = describe_configs.API.request.struct("resources")(4, str(other.node_id), None)
@@ -85,7 +84,6 @@ CHANGES: list[tuple[str, Mapping[str, str | None], str]] = [
 """Changes of one topic after another, and the errors. Apache Kafka 4.4 returns the same."""
 
 
-@pytest.mark.anyio
 @pytest.mark.filterwarnings("ignore:alter_configs has been deprecated")
 async def test_tiered_topics_can_have_the_configs_that_kafka_allows(valkey: Any, monkeypatch: Any) -> None:
     settings = Settings(storage_url=valkey.unix_url, key_prefix="tiered-configs", port=0)  # type: ignore[call-arg]

@@ -264,3 +264,16 @@ async def test_send_waits_for_streams_behind_handlers() -> None:
         for number in range(100):
             await t.send("numbers", "x", key=str(number))
             assert await app.query("results").get(str(number)) == "x"
+
+
+async def test_advance_does_not_stop_each_minute_to_delete_finished_jobs() -> None:
+    app = RedBroker()
+    mails = app.queue("mails", value=str, keep="1m")
+
+    @mails.worker
+    async def send(mail: str) -> None: ...
+
+    async with app.test() as t:
+        await mails.send("first")
+        await t.advance(100 * 365 * 86_400)
+        assert await t.sent("mails") == []

@@ -16,8 +16,6 @@ from redbroker.fields import fields_of
 from redbroker.kafka_configs.tables import RULES
 from redbroker.kafka_configs.values import as_text
 
-pytestmark = pytest.mark.anyio
-
 
 def configs(**settings: Any) -> Configs:
     """Return configs that are stored in memory."""
@@ -101,7 +99,9 @@ def test_each_rule_is_a_broker_config_that_accepts_its_default():
     assert worker.broker.keys() == rules.keys()
 
 
-def test_heartbeats_come_in_time_if_a_rule_contradicts_a_setting_of_this_process():
-    worker = configs(group_consumer_session_timeout_ms=9_000)
-    worker.read({"group.consumer.heartbeat.interval.ms": b"20000"}, {})
+def test_a_setting_that_contradicts_a_rule_is_ignored_and_heartbeats_always_come_in_time():
+    worker = configs(group_max_session_timeout_ms=20_000)
+    rules = {"group.consumer.heartbeat.interval.ms": b"20000", "group.consumer.session.timeout.ms": b"9000"}
+    worker.read(rules | {"group.min.session.timeout.ms": b"30000"}, {})
+    assert worker.group_settings("billing").group_max_session_timeout_ms == 1_800_000
     assert worker.group_settings("billing").group_consumer_heartbeat_interval_ms == 3_000

@@ -23,8 +23,6 @@ from redbroker.engine.memory.server import MemoryServer
 from redbroker.errors import ErrorCode, KafkaError
 from tests.support.storages import make_script
 
-pytestmark = pytest.mark.anyio
-
 PACKED = struct.pack(">xhHiIq", -2, 65_535, -(2**31), 2**32 - 1, -(2**53))
 REPLIES = {
     "return _VERSION": b"Lua 5.1",
@@ -121,4 +119,19 @@ def test_only_tests_import_fakeredis() -> None:
         "import sys, redbroker.broker.server, redbroker.engine.assembly, redbroker.pytest_plugin\n"
         "redbroker.RedBroker()\nassert not {'fakeredis', 'lupa'} & sys.modules.keys()"
     )
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_a_test_can_replace_redis_py_by_mocks() -> None:
+    code = """
+import asyncio, redis.asyncio, redbroker
+from unittest.mock import Mock
+async def main():
+    async with redbroker.RedBroker().test() as t:
+        await t.send("lines", "first")
+        assert await t.sent("lines") == [b"first"]
+redis.Redis = redis.ConnectionPool = redis.asyncio.Redis = mock = Mock()
+asyncio.run(main())
+assert redis.Redis is mock and not mock.mock_calls
+"""
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -18,8 +18,6 @@ from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.types import TopicPartition
 from redbroker.wire.records import Record, build_batch
 
-pytestmark = pytest.mark.anyio
-
 NOW_MS = 1_800_000_000_000
 FIRST = TopicPartition("orders", 0)
 

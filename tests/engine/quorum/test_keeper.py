@@ -205,7 +205,6 @@ class StoredAtOnce:
         return True
 
 
-@pytest.mark.anyio
 async def test_a_slow_look_at_a_server_does_not_repeat_the_order_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
     look = Observer._look
 
@@ -234,7 +233,6 @@ async def test_a_slow_look_at_a_server_does_not_repeat_the_order_to_it(monkeypat
             await asyncio.wait([keeper])
 
 
-@pytest.mark.anyio
 async def test_a_shard_is_led_after_an_unexpected_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise this voter would lead, and do nothing."""
     down, calls = "127.0.0.1:1", 0

@@ -15,8 +15,6 @@ from redbroker.engine.quorum.voter_server import VoterServer
 from redbroker.engine.redis.target import Access
 from redbroker.machines.quorum.state import QuorumState, Shard
 
-pytestmark = pytest.mark.anyio
-
 STATE = QuorumState("c1", {1: "1", 2: "2", 3: "3"}, (Shard("d:1", ("d:1",), {"d:1": "run"}),))
 
 

@@ -19,8 +19,6 @@ from redbroker.engine.redis.target import Access
 from redbroker.engine.redis.tls import StorageTls
 from tests.support.certificates import Authority
 
-pytestmark = pytest.mark.anyio
-
 NO_LOGIN = Access()
 
 

@@ -16,8 +16,6 @@ from redbroker.engine.quorum.voter_port import CommandError
 from redbroker.engine.quorum.voter_server import STEP_MAX, VoterServer
 from redbroker.machines.quorum.state import QuorumState, Shard
 
-pytestmark = pytest.mark.anyio
-
 STATE = QuorumState("c1", {1: "a:1", 2: "b:1", 3: "c:1"}, (Shard("d:1", ("d:1",), {"d:1": "run"}),)).to_json().encode()
 NOW_MS = 1e9
 

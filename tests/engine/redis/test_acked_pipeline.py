@@ -19,8 +19,6 @@ from tests.support.servers import Server, wait_until
 from tests.support.storages import ONCE, Load, keys_of, opened
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.fixture(scope="module")
 def pair() -> Iterator[tuple[Server, Server]]:

@@ -23,8 +23,6 @@ from tests.support.servers import Server
 from tests.support.storages import opened
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 ONE, TWO = b"rb:{one:0}:tail", b"rb:{two:0}:tail"
 
 

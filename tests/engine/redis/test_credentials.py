@@ -29,8 +29,6 @@ from tests.support.servers import Server
 from tests.support.storages import Load, opened
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 class Provider(CredentialProvider):
     """Returns `login`, or raises it."""

@@ -21,8 +21,6 @@ from redbroker.engine.redis.embedded import EmbeddedServer, server_binary
 from redbroker.engine.storage import StorageError
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
-
 
 @pytest.fixture
 async def folder(tmp_path):

@@ -13,8 +13,6 @@ from tests.support.command import command
 from tests.support.servers import Server
 from tests.support.storages import opened
 
-pytestmark = pytest.mark.anyio
-
 DATABASE = Address("10.0.0.5", 6379)
 
 

@@ -13,8 +13,6 @@ from tests.support.clusters import a_cluster, a_master
 from tests.support.servers import Server
 from tests.support.storages import opened
 
-pytestmark = pytest.mark.anyio
-
 
 async def findings(server: Server) -> list[str]:
     async with opened(server.url) as storage:

@@ -56,7 +56,6 @@ def test_a_link_of_another_user_does_not_choose_what_is_sent(password: str, tmp_
     assert password_for(VOTERS) == ""
 
 
-@pytest.mark.anyio
 async def test_a_server_without_a_password_accepts_one_that_was_found(valkey: Server) -> None:
     address = Address("127.0.0.1", valkey.port)
     connection = await open_connection(address, Access(password="x", optional=True), timeout_s=5)

@@ -27,8 +27,6 @@ from tests.support.clusters import Cluster, a_cluster
 from tests.support.servers import Server
 from tests.support.storages import opened
 
-pytestmark = pytest.mark.anyio
-
 TIMEOUT_S = 2.0
 HANG_S = TIMEOUT_S / 10
 TICK_S = 0.05

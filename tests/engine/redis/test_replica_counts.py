@@ -27,7 +27,6 @@ from tests.support.clusters import Cluster, a_cluster, a_master, a_sentinel
 from tests.support.servers import Server, redis_binary, valkey_binary, wait_until
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
 REPLICAS = "rb:{meta}:replicas"
 
 

@@ -22,7 +22,6 @@ from tests.support.replication_client import replication_client
 from tests.support.servers import Server, free_port, wait_until
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.anyio
 COUNTS_ALL = "acks=all counts every replication client as a replica"
 
 

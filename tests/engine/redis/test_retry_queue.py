@@ -14,8 +14,6 @@ from tests.support.clusters import Cluster
 from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, on_masters, opened
 
-pytestmark = pytest.mark.anyio
-
 NAMES = [f"c{i}" for i in range(30)]
 
 

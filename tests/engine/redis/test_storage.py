@@ -12,8 +12,6 @@ from redbroker.errors import ErrorCode, KafkaError
 from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, make_script, opened
 
-pytestmark = pytest.mark.anyio
-
 
 async def test_arguments_of_all_types_arrive_unchanged(valkey: Server) -> None:
     async with opened(valkey.url) as storage:

@@ -16,8 +16,6 @@ from tests.support.clusters import TlsServer
 from tests.support.servers import Server, free_port, redis_binary
 from tests.support.storages import ONCE, keys_of, on_masters, opened
 
-pytestmark = pytest.mark.anyio
-
 
 def target(url: str) -> object:
     return parse_target(Settings(storage_url=url))

@@ -17,7 +17,7 @@ from tests.support.clusters import TlsServer
 from tests.support.servers import Server, redis_binary, wait_until
 from tests.support.storages import opened
 
-pytestmark = [pytest.mark.anyio, pytest.mark.skipif(redis_binary() is None, reason="no redis-server on this machine")]
+pytestmark = [pytest.mark.skipif(redis_binary() is None, reason="no redis-server on this machine")]
 
 
 async def test_new_certificates_are_used_without_a_restart(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

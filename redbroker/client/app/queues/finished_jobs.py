@@ -35,7 +35,7 @@ class FinishedJobs:
         """Run until cancelled. A tenth of `keep_ms` is between two checks, so that each one deletes few jobs."""
         pause_s = random.uniform(0, CHECK_S_MIN)
         while True:
-            await self._clock.sleep(pause_s)
+            await self._clock.sleep_at_least(pause_s)
             self.busy = True
             for topic, number in self._membership.partitions:
                 try:
