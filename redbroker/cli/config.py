@@ -9,7 +9,7 @@ import sys
 from collections.abc import Mapping
 from difflib import get_close_matches
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -17,6 +17,8 @@ from redbroker.cli.completion import group_names
 from redbroker.cli.output import show
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, check_plain, pairs, with_engine
+from redbroker.config import ENV_PREFIX, Settings, setting_name
+from redbroker.engine.storage_url import storage_name
 from redbroker.errors import ErrorCode, KafkaError, UsageError, did_you_mean
 from redbroker.kafka_configs.tables import BROKER_CONFIGS, OWN_DYNAMIC, RULES
 from redbroker.kafka_configs.values import HIDDEN, without_units
@@ -25,12 +27,12 @@ from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
+    from redbroker.engine.cluster.own_rules import Values
 
 SetOption = Annotated[list[str], typer.Option("--set", metavar="NAME=VALUE", help="For example log.retention.ms=2d.")]
 UnsetOption = Annotated[list[str], typer.Option("--unset", metavar="NAME", help="Use the default again.")]
 TYPO = 0.94
 """How similar a misspelt name is. Files of Kafka have many other names that are a little less similar."""
-DRY_RUN = "dry run: nothing was changed. The configs would be:"
 
 
 def command(
@@ -58,7 +60,7 @@ def command(
 
     found = with_engine(settings_for(storage), work)
     if dry_run and output is Format.TEXT:
-        print(DRY_RUN)
+        print("dry run: nothing was changed. The configs would be:")
     rows = [{"config": name, "value": value} for name, value in sorted(found.items())]
     show(rows, output, nothing="all have their defaults")
 
@@ -76,41 +78,44 @@ def of_cluster(
 ) -> None:
     """Show or change the rules of the cluster and other broker configs. They apply to all workers and apps at once."""
     from redbroker.operations.config_files import config_name
-    from redbroker.operations.rules import DEFAULT_OF, some
+    from redbroker.operations.rules import changed_rows, rule_rows, some
 
-    loaded = {} if load is None else _load(load)
-    changes = {name: value for name, value in loaded.items() if name not in map(config_name, unset)} | pairs(
-        put, "--set"
-    )
+    settings = settings_for(storage)
+    loaded = {} if load is None else _load(load, settings, storage_is_given=storage is not None)
+    changes = {name: value for name, value in loaded.items() if name not in map(config_name, unset)}
+    changes |= pairs(put, "--set")
 
-    async def work(engine: Engine) -> list[dict[str, Any]]:
-        own = await engine.own_rules.read()
-        stored = await _change_broker(engine, changes, unset, dry_run=dry_run)
-        return [
-            {"config": name, "value": value, "source": "cluster" if name in stored else "default",
-             "own_settings": own.get(name, {})}
-            for name, value in sorted({**DEFAULT_OF, **stored}.items())
-        ]  # fmt: skip
+    async def work(engine: Engine) -> tuple[dict[str, str], dict[str, str], Values]:
+        before, own = _visible(engine.topics.configs.broker), await engine.own_rules.read()
+        return before, await _change_broker(engine, changes, unset, dry_run=dry_run), own
 
-    rows = with_engine(settings_for(storage), work)
+    before, after, own = with_engine(settings, work)
+    if output is Format.TEXT and (changes or unset):
+        print(f"{'dry run: nothing was changed in' if dry_run else 'storage:'} {storage_name(settings.storage_url)}")
+        show(changed_rows(before, after), output, nothing="the cluster has these values already")
+        return
+    rows = rule_rows(after, own)
     if output is Format.TEXT:
         for row in rows:
-            row["own_settings"] = "; ".join(f"{value} in {some(names)}" for value, names in row["own_settings"].items())
-        if not any(row["own_settings"] for row in rows):
-            rows = [{name: row[name] for name in ("config", "value", "source")} for row in rows]
-        if dry_run:
-            print(DRY_RUN)
+            named = [f"{value} in {some(names)}" for value, names in row.pop("own_settings").items()]
+            row |= {"own_settings": "; ".join(named)} if own else {}
     show(rows, output)
 
 
-def _load(path: Path) -> dict[str, str]:
+def _load(path: Path, settings: Settings, *, storage_is_given: bool) -> dict[str, str]:
     """Return the configs in a file, and report its other names."""
     from redbroker.operations.config_files import is_name, read_file
 
     configs, others = read_file(path)
+    for name, value in others.items():
+        if (place := setting_name(name)) in ("storage_url", "key_prefix") and value != getattr(settings, place):
+            if not storage_is_given:
+                fix = f"set {ENV_PREFIX}{place.upper()} as in the file, or select another cluster with --storage"
+                raise UsageError(f"{path} has another {place} than this command; fix: {fix}")
+            print(f"warning: {path} has another {place} than this command", file=sys.stderr)
     if others:
         shown = [name for name in others if is_name(name)]
-        shown += [counted(len(others) - len(shown), "other line")] if shown != others else []
+        shown += [counted(len(others) - len(shown), "other line")] if len(shown) < len(others) else []
         print(f"note: not loaded, because the cluster does not store them: {', '.join(shown)}", file=sys.stderr)
     for name in others:
         if name not in BROKER_CONFIGS and (meant := get_close_matches(name[:100], [*RULES, *BROKER_CONFIGS], 1, TYPO)):
@@ -134,7 +139,11 @@ async def _change_broker(
     await engine.topics.configs.change_broker(changes, unset, validate_only=dry_run)
     if changes.keys() & OWN_DYNAMIC.keys() and (older := older_workers(engine)):
         print(f"warning: these workers use their own settings until you update them: {some(older)}", file=sys.stderr)
-    return {name: value if name in BROKER_CONFIGS else HIDDEN for name, value in after.items()}
+    return _visible(after)
+
+
+def _visible(configs: Mapping[str, str]) -> dict[str, str]:
+    return {name: value if name in BROKER_CONFIGS else HIDDEN for name, value in configs.items()}
 
 
 def _after(now: Mapping[str, str], changes: Mapping[str, str], unset: list[str]) -> dict[str, str]:

@@ -54,10 +54,11 @@ def command(
     risks = [finding for finding in findings if finding.level == "risk"]
     if output is Format.JSON:
         shown = [{name: getattr(finding, field) for name, field in FIELDS.items()} for finding in findings]
-        print_json({**facts, "findings": shown})
+        advice = [each for each in shown if each["level"] == "advice"]
+        print_json({**facts, "findings": [each for each in shown if each not in advice], "advice": advice})
     else:
         _print(facts, findings, strict=strict)
-    if risks or (strict and findings):
+    if risks or (strict and any(finding.level == "note" for finding in findings)):
         raise typer.Exit(AT_RISK)
 
 
@@ -90,11 +91,6 @@ def _print(facts: dict[str, Any], findings: list[Finding], *, strict: bool) -> N
     if source := facts.get("replicas_known_from"):
         facts = {**facts, "replicas": f"{facts['replicas']} ({KNOWN_FROM[source]})"}
         del facts["replicas_known_from"]
-    if own := facts.get("own_rules"):
-        facts = {
-            **facts,
-            "own_rules": f"{', '.join(own)} (only in processes with these settings; see redbroker cluster config)",
-        }
     for name, value in facts.items():
         if isinstance(value, dict):
             value = [f"{each} {number}" for each, number in value.items()]
@@ -103,7 +99,7 @@ def _print(facts: dict[str, Any], findings: list[Finding], *, strict: bool) -> N
     screen.print()
     distinct = alike(findings)
     for each, servers in distinct:
-        mark = ("✗ risk", "red") if each.level == "risk" else ("· note", "yellow")
+        mark = ("✗ risk", "red") if each.level == "risk" else (f"· {each.level}", "yellow")
         screen.print(Text.assemble(mark, f"  {', '.join(servers)}: {each.sentence}"))
         screen.print(f"        {each.loses}")
         if each.fix:
@@ -111,7 +107,7 @@ def _print(facts: dict[str, Any], findings: list[Finding], *, strict: bool) -> N
     if any(each.fix.startswith("CONFIG SET") for each, _ in distinct):
         screen.print("CONFIG SET lasts until the server restarts; CONFIG REWRITE keeps it.")
     risks = sum(each.level == "risk" for each, _ in distinct)
-    notes = len(distinct) - risks
+    notes = sum(each.level == "note" for each, _ in distinct)
     if risks:
         screen.print(counted(risks, "risk"), style="red")
     elif strict and notes:

@@ -228,7 +228,7 @@ def _limits() -> Iterable[Config]:
 
 def _rule(name: str, setting: str, type_: ConfigType, default: object, documentation: str) -> Config:
     """A rule of the cluster. Its setting has more limits than its type."""
-    checks = {BOOLEAN: boolean, DOUBLE: ratio, INT: integer(INT, 0), LONG: whole(0, DECADES_MS)}
+    checks = {BOOLEAN: boolean, DOUBLE: ratio, INT: integer(INT, None), LONG: whole(-DECADES_MS, DECADES_MS)}
     check = checks.get(LONG if name.endswith(".expiration.ms") else type_, any_text)  # an INT has only 24 days
     return Config(name, type_, str(default), documentation, check, (), setting)
 

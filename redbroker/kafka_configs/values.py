@@ -126,11 +126,14 @@ def parse_broker_config(name: str, value: str | None) -> str:
         parsed = _parse(BROKER_CONFIGS, "broker", name, value)
     except KafkaError as error:
         raise KafkaError(ErrorCode.INVALID_REQUEST, error.message) from None
-    if not BROKER_CONFIGS[name].dynamic:
-        raise KafkaError(
-            ErrorCode.INVALID_REQUEST,
-            f"{name} cannot be changed by clients. Change the settings of the workers, and restart them.",
-        )
+    config = BROKER_CONFIGS[name]
+    if not config.dynamic:
+        fix = "RedBroker sets it itself."
+        if config.synonyms:
+            fix = f"Set {config.synonyms[0].name} instead."
+        elif config.setting:
+            fix = f"Change the setting {config.setting} of the workers, and restart them."
+        raise KafkaError(ErrorCode.INVALID_REQUEST, f"{name} cannot be changed by clients. {fix}")
     return parsed
 
 

@@ -43,12 +43,12 @@ def broker_configs(given: Mapping[str, str]) -> dict[str, str]:
     return configs
 
 
-def read_file(path: Path) -> tuple[dict[str, str], list[str]]:
-    """Return the configs in a file that the cluster can store, and the names of all others in it.
+def read_file(path: Path) -> tuple[dict[str, str], dict[str, Any]]:
+    """Return the configs in a file that the cluster can store, and all its other values by their names.
 
     It is a file with settings (TOML or `.env`), Kafka's `server.properties`, or the JSON of `redbroker cluster config`.
     """
-    configs, others = {}, []
+    configs, others = {}, {}
     try:
         pairs = list(_pairs(_text(path), path))
     except RecursionError:
@@ -57,7 +57,7 @@ def read_file(path: Path) -> tuple[dict[str, str], list[str]]:
         name = config_name(written)
         config = BROKER_CONFIGS.get(name)
         if config is None or not (config.dynamic or config.synonyms) or value is None:
-            others.append(written)
+            others[written] = value
         elif value != "" or config.default == "" or name == RULES["group_share_dlq_prefix"]:  # else it is unset
             try:
                 configs[name] = as_text(value)

@@ -49,7 +49,6 @@ async def examine(settings: Settings, *, uses_bucket: bool = True) -> tuple[dict
                 "cluster_id": engine.cluster_id,
             }
             own = await engine.own_rules.read()
-            facts |= {"own_rules": [f"{config}={value}" for config in own for value in own[config]]} if own else {}
             found = [*engine.findings, *await check_memory(storage, engine.settings), *check_rules(engine, own)]
             found += await check_exposure(storage, settings)
             found += [*await check_quorum(storage), *check_workers(engine.workers.live())]

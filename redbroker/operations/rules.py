@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 from redbroker.config import DEFAULTS
 from redbroker.engine.cluster.features import FOLLOWS_RULES
@@ -21,6 +21,26 @@ DEFAULT_OF = {config: None if DEFAULTS[name] is None else as_text(DEFAULTS[name]
 """RedBroker's default of each rule. Some differ from Kafka's."""
 
 
+def rule_rows(stored: Mapping[str, str], own: Values) -> list[dict[str, Any]]:
+    """All rules, and the other broker configs that are set."""
+    return [
+        {"config": name, "value": value, "source": "cluster" if name in stored else "default",
+         "own_settings": own.get(name, {})}
+        for name, value in sorted({**DEFAULT_OF, **stored}.items())
+    ]  # fmt: skip
+
+
+def changed_rows(before: Mapping[str, str], after: Mapping[str, str]) -> list[dict[str, str]]:
+    """The broker configs that differ, with both values."""
+
+    def shown(name: str, stored: Mapping[str, str]) -> str:
+        default = DEFAULT_OF.get(name)
+        return stored.get(name, f"{default} (default)" if default else "default")
+
+    names = sorted(name for name in {*before, *after} if before.get(name) != after.get(name))
+    return [{"config": name, "before": shown(name, before), "after": shown(name, after)} for name in names]
+
+
 def some(processes: Sequence[str]) -> str:
     """The first names of processes, and how many others there are."""
     more = len(processes) - NAMED_MAX
@@ -33,7 +53,10 @@ def older_workers(engine: Engine) -> list[str]:
 
 
 def check_rules(engine: Engine, own: Values) -> Iterator[Finding]:
-    """Find processes that disagree with the cluster, or with each other."""
+    """Find processes that disagree with the cluster, or with each other.
+
+    If all workers agree, it is only advice. That was the recommended way, so `doctor --strict` continues to accept it.
+    """
     stored, older = engine.topics.configs.broker, older_workers(engine)
     if older and stored.keys() & OWN_DYNAMIC.keys():
         yield Finding(
@@ -52,8 +75,10 @@ def check_rules(engine: Engine, own: Values) -> Iterator[Finding]:
                     "note", some(processes), f"{name} is {value} here, but the cluster has {config}={stored[config]}",
                     "the setting has no effect", "remove the setting",
                 )  # fmt: skip
-            elif config not in stored and (len(values) > 1 or without):
+            elif config not in stored:
+                fix = set_command(config, value) if len(values) == 1 else set_command(config, "VALUE")
                 yield Finding(
-                    "note", some(processes), f"{name} is {value} here, but not in all processes",
-                    "the result depends on the process", set_command(config, value),
+                    "note" if len(values) > 1 or without else "advice", some(processes),
+                    f"{name} is {value} here, and the cluster has no value",
+                    "apps, commands and workers without this setting use another one", fix,
                 )  # fmt: skip

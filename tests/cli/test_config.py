@@ -34,6 +34,8 @@ def test_a_group_has_configs_of_its_own() -> None:
     [
         ("--set min.insync.replica=1", "is not a broker config; did you mean min.insync.replicas?"),
         ("--set process.roles=broker", "cannot be changed by clients"),
+        ("--set log.retention.hours=24", "Set log.retention.ms instead"),
+        ("--set socket.request.max.bytes=1MB", "Change the setting frame_bytes_max"),
         ("--group mails --set foo=1", "foo is not a group config"),
         ("--unset log.retention.ms", "log.retention.ms is not set here"),
     ],
@@ -84,11 +86,17 @@ def test_a_rule_that_is_wrong_or_contradicts_another_one_changes_nothing(words: 
 
 def test_a_file_is_loaded_and_the_output_can_be_loaded_again(tmp_path) -> None:
     file = tmp_path / "redbroker.toml"
-    file.write_text('storage_url = "redis://:secret@host"\nnum_partitions = 12\nauto_create_topics = false\n')
-    assert "12" in command("cluster", "config", "--load", str(file), "--dry-run").out
+    file.write_text('key_prefix = "other"\nnum_partitions = 12\n')
+    assert "has another key_prefix than this command" in command("cluster", "config", "--load", str(file)).err
+    file.write_text('storage_username = "secret"\nnum_partitions = 12\nauto_create_topics = false\n')
+    rows = [line.split() for line in command("cluster", "config", "--load", str(file), "--dry-run").lines[3:]]
+    assert rows == [
+        ["auto.create.topics.enable", "true", "(default)", "false"],
+        ["num.partitions", "4", "(default)", "12"],
+    ]
     assert stored() == {}
     loaded = command("cluster", "config", "--load", str(file), "--set", "num.partitions=6", "--format", "json")
-    assert loaded.err == "note: not loaded, because the cluster does not store them: storage_url\n"
+    assert loaded.err == "note: not loaded, because the cluster does not store them: storage_username\n"
     assert stored() == {"num.partitions": "6", "auto.create.topics.enable": "false"}
     file.write_text("num.partition=3")
     assert "did you mean num.partitions?" in command("cluster", "config", "--load", str(file)).err

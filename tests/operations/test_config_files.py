@@ -31,7 +31,8 @@ JSON = '{"num.partitions": 12, "auto_create_topics": false, "log.retention.ms": 
 def test_all_formats_have_the_same_result(tmp_path, text, encoding):
     (tmp_path / "file").write_text(text, encoding, newline="\n" if encoding == "utf-8" else "\r\n")
     configs = {"num.partitions": "12", "auto.create.topics.enable": "false", "log.retention.ms": "120000"}
-    assert read_file(tmp_path / "file") == (configs, ["listeners"])
+    found, others = read_file(tmp_path / "file")
+    assert (found, list(others)) == (configs, ["listeners"])
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from confluent_kafka import TopicPartition
-from confluent_kafka.admin import AdminClient, OffsetSpec
+from confluent_kafka import Consumer, TopicPartition
 
 from examples.clients import QUIET, Consuming, Producing, leaders
 from tests.support.servers import wait_until
@@ -35,12 +34,13 @@ def send_all(producer: Producing, fault: Callable[[], object]) -> dict[bytes, li
 
 def read_all(consumer: Consuming, addresses: str, topic: str) -> dict[bytes, list[bytes]]:
     """The values of each key up to the end of each partition, so also duplicates. Offsets must have no gaps."""
-    admin = AdminClient({"bootstrap.servers": addresses}, logger=QUIET)
-    wanted = {TopicPartition(topic, number): OffsetSpec.latest() for number in leaders(addresses, topic)}
+    asking = Consumer({"bootstrap.servers": addresses, "group.id": "ends"}, logger=QUIET)  # it retries; admins do not
     try:
-        stored = sum(each.result(30).offset for each in admin.list_offsets(wanted).values())
+        places = [TopicPartition(topic, number) for number in leaders(addresses, topic)]
+        stored = sum(asking.get_watermark_offsets(place, 30)[1] for place in places)
         wait_until(lambda: consumer.count >= max(stored, RECORDS), what="all records are read")
     finally:
+        asking.close()
         consumer.close()
     assert consumer.gaps == 0
     return consumer.values

@@ -146,14 +146,13 @@ async def test_own_settings_are_logged_listed_and_compared(engine: Engine, caplo
     move = "redbroker cluster config --set num.partitions="
     assert f"num_partitions=2 applies only to this process. For all: {move}2" in caplog.messages
     assert "2 in worker 127.0.0.1:19092" in (await run("cluster config")).out
-    assert "num.partitions=2 (only in processes" in (await run("doctor")).out
+    assert "advice  worker 127.0.0.1:19092: num_partitions is 2 here" in (await run("doctor")).out
     assert await notes() == []  # `doctor --strict` accepts what it has accepted before
 
     async with Connection(num_partitions=6):
         await until(notes)
-        assert await notes() == [
-            (f"num_partitions is {n} here, but not in all processes", f"{move}{n}") for n in (2, 6)
-        ]
+        sentences = [f"num_partitions is {n} here, and the cluster has no value" for n in (2, 6)]
+        assert await notes() == [(each, f"{move}VALUE") for each in sentences]
         await change("--set num_partitions=2")
         assert await notes() == [
             ("num_partitions is 6 here, but the cluster has num.partitions=2", "remove the setting")

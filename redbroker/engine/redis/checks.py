@@ -33,7 +33,7 @@ CONFIGS = (
 class Finding:
     """One fact about a server, what it can cost, and what fixes it."""
 
-    level: Literal["risk", "note"]
+    level: Literal["risk", "note", "advice"]
     server: str
     sentence: str
     loses: str
