@@ -83,7 +83,7 @@ class Worker:
         direct = f"direct=plaintext://127.0.0.1:{port}"
         behind_proxy = f"late=plaintext://127.0.0.1:{behind},advertise={self.late_address}"
         listeners = ("--listener", direct, "--listener", behind_proxy)
-        if not version.has("broker/sasl"):  # the first version has one listener
+        if not version.has("security"):  # the first version has one listener
             listeners = ("--port", str(port))
         self.words = ("worker", "--storage", storage, *listeners)
         self.party = Party(port, (port, proxy))
