@@ -243,7 +243,7 @@ def test_with_few_rights_no_error_names_a_server() -> None:
         with paused(server):
             responses = [as_alice(site, "GET", path) for path in ("/topics/orders", "/group?name=billing", "/groups")]
             responses.append(as_alice(site, "POST", "/topics", {"name": "new"}))
-    assert any("Redis did not reply" in each.text for each in responses)
+    assert all("Redis did not reply" in each.text or "Redis is unreachable" in each.text for each in responses)
     assert not [each.url for each in responses if server.address in each.text]
 
 
