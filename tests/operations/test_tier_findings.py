@@ -16,7 +16,7 @@ from redbroker.engine.keys import MetaKeys
 from redbroker.operations.tier_findings import check_tier
 from tests.support.s3 import S3Server
 from tests.support.servers import Server
-from tests.support.tiered import TIERED, copy, put, tiered_engine
+from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, put, tiered_engine
 
 
 @pytest.fixture
@@ -36,16 +36,14 @@ async def test_a_cluster_without_a_bucket_has_no_findings(valkey: Server) -> Non
 
 
 async def test_a_topic_that_saves_no_memory(engine: Engine, tmp_path: Path) -> None:
-    await engine.topics.create("short", configs={**TIERED, "local.retention.ms": "1"})
+    await engine.topics.create("short", configs=LOCAL_NOTHING)
     assert await check_tier(engine) == (f"file://{tmp_path}", [])
     await engine.topics.create("long", configs=TIERED)
     assert await sentences(engine) == ["note topic long: Redis keeps all records that the bucket has"]
 
 
 async def test_copies_that_are_late(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs={**TIERED, "local.retention.ms": "1"})
-    await put(engine, topic, 1)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 1)
     await put(engine, topic, 1)
     key = engine.log.partitions.get(topic, 0).keys.state
     await engine.storage.call(key, "HSET", key, "tiered_ms", int(time.time() * 1000) - 7_200_000)
@@ -71,7 +69,7 @@ async def test_errors_of_workers_until_they_are_old(engine: Engine) -> None:
 
 
 async def test_a_worker_without_the_bucket(engine: Engine, valkey: Server) -> None:
-    await engine.topics.create("t", configs={**TIERED, "local.retention.ms": "1"})
+    await engine.topics.create("t", configs=LOCAL_NOTHING)
     async with Engine.open(Settings(storage_url=valkey.url)) as other:
         await other.workers.register("127.0.0.1", 9999)
         assert await sentences(other) == ["risk worker 127.0.0.1:9999: it does not use the bucket"]

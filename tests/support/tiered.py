@@ -50,6 +50,14 @@ async def copy(engine: Engine, topic: Topic) -> None:
         pass
 
 
+async def copied_topic(engine: Engine, batches: int, configs: dict[str, str] = LOCAL_NOTHING, name: str = "t") -> Topic:
+    """Create a topic, `put` this many batches, and `copy` them."""
+    topic = await engine.topics.create(name, configs=configs)
+    await put(engine, topic, batches)
+    await copy(engine, topic)
+    return topic
+
+
 def snapshots(engine: Engine) -> Snapshots:
     """The snapshots of this cluster, for a worker that has written none."""
     assert engine.tier.bucket is not None

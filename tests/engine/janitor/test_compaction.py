@@ -72,6 +72,10 @@ class CompactedLog:
             last = result.batches[-1]
             offset = last.base_offset + read_header(last.batch).last_offset_delta + 1
 
+    async def entries(self) -> list[Any]:
+        """The stream of the log, as it is stored."""
+        return list(await self.storage.call(self.partition.keys.log, "XRANGE", self.partition.keys.log, "-", "+"))
+
     async def state(self, *fields: str) -> list[Any]:
         return list(await self.storage.call(self.partition.keys.state, "HMGET", self.partition.keys.state, *fields))
 
@@ -87,6 +91,12 @@ async def compacted_log(url: str, configs: dict[str, str] | None = None, **optio
         await compacted.log.close()
         await compacted.announcements.close()
         await storage.close()
+
+
+@pytest.fixture
+async def compacted(valkey: Any) -> AsyncIterator[CompactedLog]:
+    async with compacted_log(valkey.url) as compacted:
+        yield compacted
 
 
 def reference(rows: list[Row], untouched: int, gone: frozenset[bytes] = frozenset()) -> list[Row]:
@@ -124,9 +134,7 @@ def test_the_newest_record_of_each_key_is_kept_at_its_offset(valkey: Any, keys_b
                 for offset in range(next_offset):
                     assert await compacted.rows(offset) == [row for row in after if row[0] >= offset]
                 [bounds] = await compacted.log.bounds([(compacted.topic, 0)])
-                entries = await compacted.storage.call(
-                    compacted.partition.keys.log, "XRANGE", compacted.partition.keys.log, "-", "+"
-                )
+                entries = await compacted.entries()
                 assert not isinstance(bounds, KafkaError)
                 assert bounds.nbytes == sum(len(fields[1]) for _, fields in entries)
 
@@ -179,184 +187,178 @@ async def test_young_batches_and_open_transactions_are_not_compacted(valkey: Any
         assert [row[0] for row in await compacted.rows()] == [2, 4, 5, 6]
 
 
-async def test_a_compaction_removes_aborted_records_and_markers(valkey: Any) -> None:
-    async with compacted_log(valkey.url) as compacted:
-        first, second = (LogWriter(compacted.log, compacted.topic, each) for each in (1, 2))
-        await compacted.put([(b"a", b"old"), (b"b", b"kept")])
-        await first.write((b"a", b"committed"))
-        await second.write((b"a", b"aborted"), (b"b", None))
-        await first.end(commit=True)
-        await second.end(commit=False)
-        assert await second.write((b"c", b"aborted later")) == 7
-        await compacted.put([(b"d", b"kept"), (b"d2", b"kept")])
-        await compacted.compact()
-        await second.end(commit=False)
-        assert await read_committed(compacted.log, compacted.topic) == [
-            (1, b"kept"), (2, b"committed"), (8, b"kept"), (9, b"kept"),
-        ]  # fmt: skip
-        assert [row[0] for row in await compacted.rows()] == [1, 2, 6, 7, 8, 9, 10], "6 is the last one before 7"
-        await compacted.put([(b"z", b"end")])
-        await compacted.compact()
-        assert [row[0] for row in await compacted.rows()] == [1, 2, 8, 9, 11]
-        keys = compacted.partition.keys
-        assert await compacted.storage.call(keys.aborted, "EXISTS", keys.aborted) == 0
-        assert (await second.write((b"c", b"new")), second.sequence) == (12, 4), "the producer continues"
+async def test_a_compaction_removes_aborted_records_and_markers(compacted: CompactedLog) -> None:
+    first, second = (LogWriter(compacted.log, compacted.topic, each) for each in (1, 2))
+    await compacted.put([(b"a", b"old"), (b"b", b"kept")])
+    await first.write((b"a", b"committed"))
+    await second.write((b"a", b"aborted"), (b"b", None))
+    await first.end(commit=True)
+    await second.end(commit=False)
+    assert await second.write((b"c", b"aborted later")) == 7
+    await compacted.put([(b"d", b"kept"), (b"d2", b"kept")])
+    await compacted.compact()
+    await second.end(commit=False)
+    assert await read_committed(compacted.log, compacted.topic) == [
+        (1, b"kept"), (2, b"committed"), (8, b"kept"), (9, b"kept"),
+    ]  # fmt: skip
+    assert [row[0] for row in await compacted.rows()] == [1, 2, 6, 7, 8, 9, 10], "6 is the last one before 7"
+    await compacted.put([(b"z", b"end")])
+    await compacted.compact()
+    assert [row[0] for row in await compacted.rows()] == [1, 2, 8, 9, 11]
+    keys = compacted.partition.keys
+    assert await compacted.storage.call(keys.aborted, "EXISTS", keys.aborted) == 0
+    assert (await second.write((b"c", b"new")), second.sequence) == (12, 4), "the producer continues"
 
 
 async def test_a_compaction_amid_a_read_does_not_reveal_aborted_records(
-    valkey: Any, monkeypatch: pytest.MonkeyPatch
+    compacted: CompactedLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first round has records of an aborted transaction. The next one no longer finds its marker."""
-    async with compacted_log(valkey.url) as compacted:
-        writer = LogWriter(compacted.log, compacted.topic, 1)
-        for value in (b"aborted", b"too"):
-            await writer.write((value, value))
-        await writer.end(commit=False)
-        await writer.write((b"a", b"committed"))
-        await writer.end(commit=True)
-        await compacted.put([(b"z", b"end")])
-        monkeypatch.setattr(Partition, "entry_count", lambda *_: 1)
-        call, rounds = compacted.storage.call, 0
+    writer = LogWriter(compacted.log, compacted.topic, 1)
+    for value in (b"aborted", b"too"):
+        await writer.write((value, value))
+    await writer.end(commit=False)
+    await writer.write((b"a", b"committed"))
+    await writer.end(commit=True)
+    await compacted.put([(b"z", b"end")])
+    monkeypatch.setattr(Partition, "entry_count", lambda *_: 1)
+    call, rounds = compacted.storage.call, 0
 
-        async def counted(key: bytes, command: str, *words: Any, **options: Any) -> Any:
-            nonlocal rounds
-            reply = await call(key, command, *words, **options)
-            rounds += command == "XRANGE"
-            if (command, rounds) == ("XRANGE", 1):
-                monkeypatch.undo()
-                await compacted.compact()
-            return reply
-
-        monkeypatch.setattr(
-            compacted.storage, "call", lambda *words, **more: asyncio.ensure_future(counted(*words, **more))
-        )
-        assert await read_committed(compacted.log, compacted.topic) == [(3, b"committed"), (5, b"end")]
-        assert compacted.stats.compactions == 1
-
-
-async def test_producer_state_and_timestamps_survive_a_compaction(valkey: Any) -> None:
-    async with compacted_log(valkey.url) as compacted:
-        sent = [
-            build_batch([Record(0, 5_000 - i, b"a", b"%d" % i, [])], producer_id=9, producer_epoch=0, base_sequence=i)
-            for i in range(200)
-        ]
-        for batch in sent:
-            await compacted.log.append([Append.of(compacted.topic, 0, batch)], acks=1, timeout_ms=1000)
-        await compacted.put([(b"z", b"end")])
-        await compacted.log.bounds([(compacted.topic, 0)])
-        epoch = compacted.partition.leader_epoch
-        assert await compacted.log.find_max_time([(compacted.topic, 0)]) == [(0, 5_000, epoch)]
-        await compacted.compact()
-        assert [row[0] for row in await compacted.rows()] == [199, 200]
-        assert await compacted.log.find_max_time([(compacted.topic, 0)]) == [(199, 4_801, epoch)]
-        assert await compacted.log.find_time([(compacted.topic, 0, 4_000)]) == [(199, 4_801, epoch)]
-        [again] = await compacted.log.append([Append.of(compacted.topic, 0, sent[-1])], acks=1, timeout_ms=1000)
-        assert not isinstance(again, KafkaError)
-        assert (again.base_offset, again.duplicate) == (199, True)
-
-
-async def test_find_max_time_works_after_its_record_was_compacted(valkey: Any) -> None:
-    async with compacted_log(valkey.url) as compacted:
-        await compacted.put([(b"a", b"old")], time=9_000)
-        await compacted.put([(b"b", b"kept"), (b"a", b"new")], time=5_000)
-        await compacted.put([(b"c", b"kept"), (b"d", b"old")], time=9_998)
-        await compacted.put([(b"d", b"new")], time=7_000)
-        await compacted.put([(b"z", b"end")], time=1_000)
-        [before] = await compacted.log.find_max_time([(compacted.topic, 0)])
-        assert isinstance(before, tuple)
-        assert before[:2] == (4, 9_999)
-        await compacted.compact()
-        [after] = await compacted.log.find_max_time([(compacted.topic, 0)])
-        assert isinstance(after, tuple)
-        assert after[:2] == (3, 9_998)
-
-
-async def test_appends_and_reads_continue_during_a_compaction(valkey: Any) -> None:
-    async with compacted_log(valkey.url) as compacted:
-        for number in range(300):
-            await compacted.put([(b"%d" % (number % 20), b"%d" % number)])
-        done = asyncio.create_task(compacted.compact())
-        written = 300
-        while not done.done():
-            await compacted.put([(b"new%d" % written, b"%d" % written)])
-            written += 1
-            got = await compacted.rows(150)
-            assert got[-1][0] == written - 1
-            assert [row[0] for row in got] == sorted({row[0] for row in got})
-        await done
-        rows = await compacted.rows()
-        assert [row[0] for row in rows][-(written - 300) :] == list(range(300, written))
-        assert {key: value for _, key, value in rows} == {
-            **{b"%d" % (number % 20): b"%d" % number for number in range(300)},
-            **{b"new%d" % number: b"%d" % number for number in range(300, written)},
-        }
-
-
-async def test_an_entry_of_a_later_version_keeps_its_form(valkey: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Appended during a compaction, it is copied as it is. The next compaction cannot read it, and changes nothing."""
-    async with compacted_log(valkey.url) as compacted:
-        for number in range(5):
-            await compacted.put([(b"key", b"%d" % number)])
-        storage, key, swap = compacted.storage, compacted.partition.keys.log, Compaction._swap
-
-        async def append_first(compaction: Compaction, end: int) -> None:
-            batch = build_batch([Record(0, 1000, b"key", b"5", [])])
-            await storage.call(key, "XADD", key, f"{compacted.partition.leader_epoch}-5", "later", batch)
-            await storage.call(compacted.partition.keys.state, "HSET", compacted.partition.keys.state, "next", 6)
-            await swap(compaction, end)
-
-        with monkeypatch.context() as patched:
-            patched.setattr(Compaction, "_swap", append_first)
-            assert not await compacted.compaction().run()
-        entries = await storage.call(key, "XRANGE", key, "-", "+")
-        assert [(id_[-2:], fields[0]) for id_, fields in entries] == [(b"-3", b"b"), (b"-4", b"b"), (b"-5", b"later")]
-        await compacted.put([(b"key", b"6")])
-        with pytest.raises(KafkaError, match="a form that this one cannot read"):
-            await compacted.compaction().run()
-        assert (await storage.call(key, "XRANGE", key, "-", "+"))[:3] == entries
-
-
-async def test_a_second_compaction_and_one_without_a_lease_write_nothing(valkey: Any) -> None:
-    async with compacted_log(valkey.url) as compacted:
-        for number in range(50):
-            await compacted.put([(b"k", b"%d" % number)])
-        keys, paused = compacted.partition.keys, compacted.compaction()
-        swap = paused._swap
-
-        async def meanwhile(end: int) -> None:
-            assert await compacted.compaction().run() is False, "another compaction has the lease"
-            assert compacted.stats.compactions == 0
-            await compacted.storage.call(keys.janitor, "HSET", keys.janitor, "until", 1)  # the lease has expired
+    async def counted(key: bytes, command: str, *words: Any, **options: Any) -> Any:
+        nonlocal rounds
+        reply = await call(key, command, *words, **options)
+        rounds += command == "XRANGE"
+        if (command, rounds) == ("XRANGE", 1):
+            monkeypatch.undo()
             await compacted.compact()
-            assert compacted.stats.compactions == 1
-            for number in range(5):
-                await compacted.put([(b"later", b"%d" % number)])
-            await swap(end)
+        return reply
 
-        paused._swap = meanwhile  # type: ignore[method-assign]
-        assert await paused.run() is False
-        assert (compacted.stats.compactions, compacted.stats.leases_lost) == (1, 1)
-        assert [row[0] for row in await compacted.rows()] == [48, 49, 50, 51, 52, 53, 54]
+    monkeypatch.setattr(
+        compacted.storage, "call", lambda *words, **more: asyncio.ensure_future(counted(*words, **more))
+    )
+    assert await read_committed(compacted.log, compacted.topic) == [(3, b"committed"), (5, b"end")]
+    assert compacted.stats.compactions == 1
 
 
-async def test_a_failover_ends_a_compaction_without_any_change(valkey: Any) -> None:
-    async with compacted_log(valkey.url) as compacted:
-        for number in range(50):
-            await compacted.put([(b"k", b"%d" % number)])
-        before = await compacted.rows()
-        paused = compacted.compaction()
-        swap = paused._swap
+async def test_producer_state_and_timestamps_survive_a_compaction(compacted: CompactedLog) -> None:
+    sent = [
+        build_batch([Record(0, 5_000 - i, b"a", b"%d" % i, [])], producer_id=9, producer_epoch=0, base_sequence=i)
+        for i in range(200)
+    ]
+    for batch in sent:
+        await compacted.log.append([Append.of(compacted.topic, 0, batch)], acks=1, timeout_ms=1000)
+    await compacted.put([(b"z", b"end")])
+    await compacted.log.bounds([(compacted.topic, 0)])
+    epoch = compacted.partition.leader_epoch
+    assert await compacted.log.find_max_time([(compacted.topic, 0)]) == [(0, 5_000, epoch)]
+    await compacted.compact()
+    assert [row[0] for row in await compacted.rows()] == [199, 200]
+    assert await compacted.log.find_max_time([(compacted.topic, 0)]) == [(199, 4_801, epoch)]
+    assert await compacted.log.find_time([(compacted.topic, 0, 4_000)]) == [(199, 4_801, epoch)]
+    [again] = await compacted.log.append([Append.of(compacted.topic, 0, sent[-1])], acks=1, timeout_ms=1000)
+    assert not isinstance(again, KafkaError)
+    assert (again.base_offset, again.duplicate) == (199, True)
 
-        async def meanwhile(end: int) -> None:
-            paused._lease = paused._lease._replace(replication_id=b"0" * 40)
-            await swap(end)
 
-        paused._swap = meanwhile  # type: ignore[method-assign]
-        await paused.run()
-        assert await compacted.rows() == before
-        assert not await compacted.storage.call(
-            compacted.partition.keys.log, "EXISTS", *compacted.partition.keys.compaction
-        )
+async def test_find_max_time_works_after_its_record_was_compacted(compacted: CompactedLog) -> None:
+    await compacted.put([(b"a", b"old")], time=9_000)
+    await compacted.put([(b"b", b"kept"), (b"a", b"new")], time=5_000)
+    await compacted.put([(b"c", b"kept"), (b"d", b"old")], time=9_998)
+    await compacted.put([(b"d", b"new")], time=7_000)
+    await compacted.put([(b"z", b"end")], time=1_000)
+    [before] = await compacted.log.find_max_time([(compacted.topic, 0)])
+    assert isinstance(before, tuple)
+    assert before[:2] == (4, 9_999)
+    await compacted.compact()
+    [after] = await compacted.log.find_max_time([(compacted.topic, 0)])
+    assert isinstance(after, tuple)
+    assert after[:2] == (3, 9_998)
+
+
+async def test_appends_and_reads_continue_during_a_compaction(compacted: CompactedLog) -> None:
+    for number in range(300):
+        await compacted.put([(b"%d" % (number % 20), b"%d" % number)])
+    done = asyncio.create_task(compacted.compact())
+    written = 300
+    while not done.done():
+        await compacted.put([(b"new%d" % written, b"%d" % written)])
+        written += 1
+        got = await compacted.rows(150)
+        assert got[-1][0] == written - 1
+        assert [row[0] for row in got] == sorted({row[0] for row in got})
+    await done
+    rows = await compacted.rows()
+    assert [row[0] for row in rows][-(written - 300) :] == list(range(300, written))
+    assert {key: value for _, key, value in rows} == {
+        **{b"%d" % (number % 20): b"%d" % number for number in range(300)},
+        **{b"new%d" % number: b"%d" % number for number in range(300, written)},
+    }
+
+
+async def test_an_entry_of_a_later_version_keeps_its_form(
+    compacted: CompactedLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Appended during a compaction, it is copied as it is. The next compaction cannot read it, and changes nothing."""
+    for number in range(5):
+        await compacted.put([(b"key", b"%d" % number)])
+    storage, key, swap = compacted.storage, compacted.partition.keys.log, Compaction._swap
+
+    async def append_first(compaction: Compaction, end: int) -> None:
+        batch = build_batch([Record(0, 1000, b"key", b"5", [])])
+        await storage.call(key, "XADD", key, f"{compacted.partition.leader_epoch}-5", "later", batch)
+        await storage.call(compacted.partition.keys.state, "HSET", compacted.partition.keys.state, "next", 6)
+        await swap(compaction, end)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(Compaction, "_swap", append_first)
+        assert not await compacted.compaction().run()
+    entries = await compacted.entries()
+    assert [(id_[-2:], fields[0]) for id_, fields in entries] == [(b"-3", b"b"), (b"-4", b"b"), (b"-5", b"later")]
+    await compacted.put([(b"key", b"6")])
+    with pytest.raises(KafkaError, match="a form that this one cannot read"):
+        await compacted.compaction().run()
+    assert (await compacted.entries())[:3] == entries
+
+
+async def test_a_second_compaction_and_one_without_a_lease_write_nothing(compacted: CompactedLog) -> None:
+    for number in range(50):
+        await compacted.put([(b"k", b"%d" % number)])
+    keys, paused = compacted.partition.keys, compacted.compaction()
+    swap = paused._swap
+
+    async def meanwhile(end: int) -> None:
+        assert await compacted.compaction().run() is False, "another compaction has the lease"
+        assert compacted.stats.compactions == 0
+        await compacted.storage.call(keys.janitor, "HSET", keys.janitor, "until", 1)  # the lease has expired
+        await compacted.compact()
+        assert compacted.stats.compactions == 1
+        for number in range(5):
+            await compacted.put([(b"later", b"%d" % number)])
+        await swap(end)
+
+    paused._swap = meanwhile  # type: ignore[method-assign]
+    assert await paused.run() is False
+    assert (compacted.stats.compactions, compacted.stats.leases_lost) == (1, 1)
+    assert [row[0] for row in await compacted.rows()] == [48, 49, 50, 51, 52, 53, 54]
+
+
+async def test_a_failover_ends_a_compaction_without_any_change(compacted: CompactedLog) -> None:
+    for number in range(50):
+        await compacted.put([(b"k", b"%d" % number)])
+    before = await compacted.rows()
+    paused = compacted.compaction()
+    swap = paused._swap
+
+    async def meanwhile(end: int) -> None:
+        paused._lease = paused._lease._replace(replication_id=b"0" * 40)
+        await swap(end)
+
+    paused._swap = meanwhile  # type: ignore[method-assign]
+    await paused.run()
+    assert await compacted.rows() == before
+    assert not await compacted.storage.call(
+        compacted.partition.keys.log, "EXISTS", *compacted.partition.keys.compaction
+    )
 
 
 @pytest.mark.parametrize("step", ["compact_write", "compact_copy", "compact_index", "compact_swap"])
@@ -414,19 +416,16 @@ async def test_a_step_that_runs_twice_changes_nothing_more(
         assert await compacted.rows() == reference(before, 149)
 
 
-async def test_records_without_a_key_are_deleted_and_undecodable_batches_are_kept(valkey: Any) -> None:
-    async with compacted_log(valkey.url) as compacted:
-        await compacted.put([(None, b"x"), (b"a", b"1"), (None, b"y")])
-        good = bytearray(build_batch([Record(0, 1, b"k", b"v", [])]))
-        good[61] = 200  # a length that reaches past the end
-        await compacted.log.append([Append.of(compacted.topic, 0, bytes(good))], acks=1, timeout_ms=1000)
-        await compacted.put([(b"z", b"end")])
-        await compacted.compact()
-        entries = await compacted.storage.call(
-            compacted.partition.keys.log, "XRANGE", compacted.partition.keys.log, "-", "+"
-        )
-        assert [id_.partition(b"-")[2] for id_, _ in entries] == [b"2", b"3", b"4"]
-        assert entries[1][1][1] == bytes(good)
+async def test_records_without_a_key_are_deleted_and_undecodable_batches_are_kept(compacted: CompactedLog) -> None:
+    await compacted.put([(None, b"x"), (b"a", b"1"), (None, b"y")])
+    good = bytearray(build_batch([Record(0, 1, b"k", b"v", [])]))
+    good[61] = 200  # a length that reaches past the end
+    await compacted.log.append([Append.of(compacted.topic, 0, bytes(good))], acks=1, timeout_ms=1000)
+    await compacted.put([(b"z", b"end")])
+    await compacted.compact()
+    entries = await compacted.entries()
+    assert [id_.partition(b"-")[2] for id_, _ in entries] == [b"2", b"3", b"4"]
+    assert entries[1][1][1] == bytes(good)
 
 
 def test_only_long_keys_are_hashed() -> None:

@@ -21,7 +21,17 @@ from redbroker.errors import KafkaError
 from redbroker.wire.records import Record, build_batch
 from tests.support import tiered
 from tests.support.storages import on_masters
-from tests.support.tiered import LOCAL_NOTHING, TIERED, clean, copy, in_bucket, local_range, read_all, tiered_engine
+from tests.support.tiered import (
+    LOCAL_NOTHING,
+    TIERED,
+    clean,
+    copied_topic,
+    copy,
+    in_bucket,
+    local_range,
+    read_all,
+    tiered_engine,
+)
 
 HOUR_MS = 3_600_000
 
@@ -52,21 +62,15 @@ def ago(hours: float) -> int:
     return int(time.time() * 1000 - hours * HOUR_MS)
 
 
-async def test_batches_older_than_retention_ms_are_deleted(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs={"retention.ms": str(HOUR_MS)})
+async def test_batches_older_than_retention_ms_are_deleted_from_the_next_round_on(engine: Engine) -> None:
+    topic = await engine.topics.create("t")
     await put(engine, topic, *[ago(2)] * 70, ago(0.5), ago(3), ago(0))
+    await engine.janitor.trim()
+    assert (await bounds(engine, topic))[0] == 0
+    await engine.topics.configure("t", {"retention.ms": str(HOUR_MS)})
     await engine.janitor.trim()
     assert (await bounds(engine, topic))[:2] == (70, 73), "as in Kafka, an old batch after a younger one is kept"
     assert engine.janitor.stats.trimmed_entries == 70
-
-
-async def test_offsets_continue_after_all_records_are_deleted(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs={"retention.ms": str(HOUR_MS)})
-    await put(engine, topic, *[ago(2)] * 70)
-    await engine.janitor.trim()
-    assert await bounds(engine, topic) == (70, 70, 0)
-    await put(engine, topic, ago(0))
-    assert (await bounds(engine, topic))[:2] == (70, 71)
 
 
 async def test_retention_ms_is_seven_days_by_default_and_unlimited_if_minus_one(engine: Engine) -> None:
@@ -125,7 +129,7 @@ async def test_retention_bytes_keeps_at_least_this_size_and_little_more(engine: 
     assert nbytes == (end - start) * batch
 
 
-async def test_many_batches_are_deleted_in_steps(engine: Engine) -> None:
+async def test_many_batches_are_deleted_in_steps_and_offsets_continue(engine: Engine) -> None:
     topic = await engine.topics.create("t", configs={"retention.ms": str(HOUR_MS)})
     await put(engine, topic, *[ago(2)] * 3_000)
     partition = engine.log.partitions.get(topic, 0)
@@ -137,6 +141,9 @@ async def test_many_batches_are_deleted_in_steps(engine: Engine) -> None:
     assert left == 3_000 - freed
     await engine.janitor.trim()
     assert await engine.storage.call(partition.keys.log, "XLEN", partition.keys.log) == 0
+    assert await bounds(engine, topic) == (3_000, 3_000, 0)
+    await put(engine, topic, ago(0))
+    assert (await bounds(engine, topic))[:2] == (3_000, 3_001)
 
 
 async def test_one_step_deletes_only_a_few_large_batches(engine: Engine) -> None:
@@ -192,16 +199,6 @@ async def test_nothing_is_written_for_an_idle_partition(engine: Engine) -> None:
     ]
 
 
-async def test_a_new_retention_ms_applies_from_the_next_round(engine: Engine) -> None:
-    topic = await engine.topics.create("t")
-    await put(engine, topic, ago(2), ago(0))
-    await engine.janitor.trim()
-    assert (await bounds(engine, topic))[0] == 0
-    await engine.topics.configure("t", {"retention.ms": str(HOUR_MS)})
-    await engine.janitor.trim()
-    assert (await bounds(engine, topic))[0] == 1
-
-
 # --- tiered topics ---------------------------------------------------------------------------------------------
 
 
@@ -223,9 +220,7 @@ async def fields(engine: Engine, topic: Topic) -> set[bytes]:
 
 
 async def test_a_topic_that_is_not_tiered_any_more_begins_in_redis(worker: Engine) -> None:
-    topic = await worker.topics.create("t", configs=LOCAL_NOTHING)
-    await tiered.put(worker, topic, 50)
-    await copy(worker, topic)
+    topic = await copied_topic(worker, 50)
     await tiered.put(worker, topic, 5)
     _, local_start, end = await local_range(worker, topic)
     assert 0 < local_start < end
@@ -247,9 +242,7 @@ async def test_a_topic_that_is_not_tiered_any_more_begins_in_redis(worker: Engin
 
 async def test_a_topic_that_is_tiered_again_before_all_old_objects_are_discarded(valkey: Any, tmp_path: Path) -> None:
     async with tiered_engine(valkey.url, tmp_path, tier_object_bytes=3_000) as worker:
-        topic = await worker.topics.create("t", configs=TIERED)
-        await tiered.put(worker, topic, 30)
-        await copy(worker, topic)
+        topic = await copied_topic(worker, 30, TIERED)
         keys = worker.log.partitions.get(topic, 0).keys
         await worker.storage.call(keys.state, "HDEL", keys.state, "first", "tiered", "tiered_written", "tiered_ms")
         first, *_ = await worker.storage.call(keys.objects, "ZRANGE", keys.objects, 0, -1)
@@ -267,9 +260,7 @@ async def test_a_topic_that_is_tiered_again_before_all_old_objects_are_discarded
 async def test_a_paused_worker_does_not_delete_what_was_copied_meanwhile(
     worker: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic = await worker.topics.create("t", configs=LOCAL_NOTHING)
-    await tiered.put(worker, topic, 30)
-    await copy(worker, topic)
+    topic = await copied_topic(worker, 30)
     off = await worker.topics.configure("t", OFF)
 
     async def current(_: Topic) -> Topic:
@@ -302,9 +293,7 @@ async def test_a_worker_that_does_not_know_yet_that_a_topic_is_tiered_deletes_no
 
 
 async def test_records_stay_if_an_old_backup_of_redis_does_not_know_that_the_topic_is_tiered(worker: Engine) -> None:
-    topic = await worker.topics.create("t", configs=LOCAL_NOTHING)
-    await tiered.put(worker, topic, 30)
-    await copy(worker, topic)
+    topic = await copied_topic(worker, 30)
     topic = await worker.topics.configure("t", OFF)
     topic = await worker.topics.configure("t", {}, ["remote.storage.enable", "remote.log.delete.on.disable"])
     assert not topic.tiered
@@ -318,9 +307,7 @@ async def test_records_stay_if_an_old_backup_of_redis_does_not_know_that_the_top
 
 
 async def test_without_copying_the_bucket_is_only_read_and_retention_still_applies(worker: Engine) -> None:
-    topic = await worker.topics.create("t", configs=LOCAL_NOTHING)
-    await tiered.put(worker, topic, 30)
-    await copy(worker, topic)
+    topic = await copied_topic(worker, 30)
     only_read = {"remote.log.copy.disable": "true", "local.retention.ms": "-2"}
     topic = await worker.topics.configure("t", only_read)
     await tiered.put(worker, topic, 30)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
@@ -22,6 +22,7 @@ from tests.support.errors import code_of
 from tests.support.failures import configured, paused
 from tests.support.servers import Server, redis_binary, valkey_binary, wait_until
 from tests.support.storages import opened
+from tests.support.waiting import until
 
 
 @pytest.fixture(scope="module", params=["valkey", "redis"])
@@ -49,6 +50,13 @@ def replica(master: Server, shared: tuple[Server, Server]) -> Server:
     return shared[1]
 
 
+@pytest.fixture
+async def log(master: Server) -> AsyncIterator[Log]:
+    """The log of a worker, for which acks=all needs the replica."""
+    async with log_at(master, copies=2) as log:
+        yield log
+
+
 async def put(log: Log, topic: Topic, count: int = 1, acks: int = 1, timeout_ms: int = 10_000) -> Appended | KafkaError:
     batch = build_batch([Record(i, 1000 + i, b"k", b"v", []) for i in range(count)])
     [result] = await log.append([Append.of(topic, 0, batch)], acks=acks, timeout_ms=timeout_ms)
@@ -69,21 +77,19 @@ async def followed(log: Log, read: Read, timeout_s: float = 5.0) -> ReadResult:
     return result
 
 
-async def test_records_with_acks_all_can_be_read_at_once(topic: Topic, master: Server) -> None:
-    async with log_at(master, copies=2) as log:
-        for number in range(20):
-            assert isinstance(await put(log, topic, acks=-1), Appended)
-            result = await get(log, Read(topic, 0, number, 1 << 20))
-            assert (len(result.batches), result.high_watermark) == (1, number + 1)
+async def test_records_with_acks_all_can_be_read_at_once(log: Log, topic: Topic) -> None:
+    for number in range(20):
+        assert isinstance(await put(log, topic, acks=-1), Appended)
+        result = await get(log, Read(topic, 0, number, 1 << 20))
+        assert (len(result.batches), result.high_watermark) == (1, number + 1)
 
 
 @pytest.mark.system
-async def test_a_replica_stays_in_sync_when_a_new_second_begins(topic: Topic, master: Server) -> None:
+async def test_a_replica_stays_in_sync_when_a_new_second_begins(log: Log, topic: Topic) -> None:
     """Redis then reports a lag of -1 for a moment. Two seconds of continuous appends are enough to hit it."""
-    async with log_at(master, copies=2) as log:
-        end = time.monotonic() + 2.2
-        while time.monotonic() < end:
-            assert isinstance(result := await put(log, topic, acks=-1), Appended), result
+    end = time.monotonic() + 2.2
+    while time.monotonic() < end:
+        assert isinstance(result := await put(log, topic, acks=-1), Appended), result
 
 
 async def test_a_waiting_reader_gets_records_with_acks_1_as_soon_as_the_replica_has_them(
@@ -193,26 +199,25 @@ async def test_reads_work_if_redis_is_full(topic: Topic, master: Server) -> None
 
 @pytest.mark.system
 async def test_appends_are_rejected_soon_after_a_replica_pauses_and_work_when_it_is_back(
-    topic: Topic, master: Server, replica: Server
+    log: Log, topic: Topic, master: Server, replica: Server
 ) -> None:
-    async with log_at(master, copies=2) as log:
-        assert isinstance(await put(log, topic, acks=-1), Appended)
-        replica.stop()
-        begin = time.monotonic()
-        codes = set()
-        while time.monotonic() < begin + 10:
-            rejected = await put(log, topic, acks=-1, timeout_ms=100)
-            assert isinstance(rejected, KafkaError)
-            codes.add(rejected.code)
-            if rejected.code is ErrorCode.NOT_ENOUGH_REPLICAS:
-                break
-        assert time.monotonic() - begin < 5
-        assert codes == {ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND}
-        assert "state=online" in master.info("slave0")
-        replica.cont()
-        async with asyncio.timeout(10):
-            while isinstance(await put(log, topic, acks=-1, timeout_ms=500), KafkaError):
-                pass
+    assert isinstance(await put(log, topic, acks=-1), Appended)
+    replica.stop()
+    begin = time.monotonic()
+    codes = set()
+    while time.monotonic() < begin + 10:
+        rejected = await put(log, topic, acks=-1, timeout_ms=100)
+        assert isinstance(rejected, KafkaError)
+        codes.add(rejected.code)
+        if rejected.code is ErrorCode.NOT_ENOUGH_REPLICAS:
+            break
+    assert time.monotonic() - begin < 5
+    assert codes == {ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND}
+    assert "state=online" in master.info("slave0")
+    replica.cont()
+    async with asyncio.timeout(10):
+        while isinstance(await put(log, topic, acks=-1, timeout_ms=500), KafkaError):
+            pass
 
 
 async def test_records_that_a_failover_loses_were_never_read_and_clients_detect_it(topic: Topic) -> None:
@@ -244,35 +249,33 @@ async def test_records_that_a_failover_loses_were_never_read_and_clients_detect_
             assert code_of(newer) is ErrorCode.UNKNOWN_LEADER_EPOCH
 
 
-async def test_a_leader_epoch_that_replicas_have_is_used_without_delay(topic: Topic, master: Server) -> None:
-    async with log_at(master, copies=2) as log:
-        first = await put(log, topic, acks=-1)
-        assert isinstance(first, Appended)
-        state = f"rb:{{{topic.name}:0}}:state"
-        master.command("HSET", state, "rid", "0" * 40)  # as if another master had written it
-        begin = time.monotonic()
-        second = await put(log, topic, acks=-1)
-        assert isinstance(second, Appended), second
-        assert second.leader_epoch > first.leader_epoch
-        assert time.monotonic() - begin < 0.9
-        assert master.command("HGET", state, "bumped") is None
+async def test_a_leader_epoch_that_replicas_have_is_used_without_delay(log: Log, topic: Topic, master: Server) -> None:
+    first = await put(log, topic, acks=-1)
+    assert isinstance(first, Appended)
+    state = f"rb:{{{topic.name}:0}}:state"
+    master.command("HSET", state, "rid", "0" * 40)  # as if another master had written it
+    begin = time.monotonic()
+    second = await put(log, topic, acks=-1)
+    assert isinstance(second, Appended), second
+    assert second.leader_epoch > first.leader_epoch
+    assert time.monotonic() - begin < 0.9
+    assert master.command("HGET", state, "bumped") is None
 
 
 async def test_a_leader_epoch_that_no_replica_has_is_not_used_for_a_second(
-    topic: Topic, master: Server, replica: Server
+    log: Log, topic: Topic, master: Server, replica: Server
 ) -> None:
-    async with log_at(master, copies=2) as log:
-        first = await put(log, topic, acks=-1)
-        assert isinstance(first, Appended)
-        replica.stop()
-        master.command("HSET", f"rb:{{{topic.name}:0}}:state", "rid", "0" * 40)
-        begin = time.monotonic()
-        results: list[Any] = []
-        async with asyncio.timeout(10):
-            while not results or isinstance(results[-1], KafkaError):
-                results.append(await put(log, topic))
-        assert time.monotonic() - begin > 0.9
-        assert {result.code for result in results[:-1]} == {ErrorCode.NOT_LEADER_OR_FOLLOWER}
+    first = await put(log, topic, acks=-1)
+    assert isinstance(first, Appended)
+    replica.stop()
+    master.command("HSET", f"rb:{{{topic.name}:0}}:state", "rid", "0" * 40)
+    begin = time.monotonic()
+    results: list[Any] = []
+    async with asyncio.timeout(10):
+        while not results or isinstance(results[-1], KafkaError):
+            results.append(await put(log, topic))
+    assert time.monotonic() - begin > 0.9
+    assert {result.code for result in results[:-1]} == {ErrorCode.NOT_LEADER_OR_FOLLOWER}
 
 
 async def test_one_confirmation_covers_all_appends_of_this_worker_on_the_same_master(master: Server) -> None:
@@ -296,20 +299,19 @@ async def test_one_confirmation_covers_all_appends_of_this_worker_on_the_same_ma
 
 
 async def test_a_log_end_from_before_a_failover_is_not_confirmed_by_the_next_master(
-    topic: Topic, master: Server
+    log: Log, topic: Topic, master: Server
 ) -> None:
     """The failover has truncated the log, so the old log end is wrong."""
-    async with log_at(master, copies=2) as log:
-        assert isinstance(await put(log, topic, 3, acks=-1), Appended)
-        assert isinstance(await put(log, topic, 2), Appended)
-        partition = log.partitions.get(topic, 0)
-        assert partition.unconfirmed is not None
-        assert partition.unconfirmed.log_end_offset == 5
-        # As on a replica without the last two records:
-        master.command("HSET", partition.keys.state, "rid", "0" * 40, "next", 3)
-        partition.unconfirmed = partition.unconfirmed._replace(replication_id=b"0" * 40)
-        await log._watermark._confirm_all([partition])
-        assert partition.high_watermark == 3
+    assert isinstance(await put(log, topic, 3, acks=-1), Appended)
+    assert isinstance(await put(log, topic, 2), Appended)
+    partition = log.partitions.get(topic, 0)
+    assert partition.unconfirmed is not None
+    assert partition.unconfirmed.log_end_offset == 5
+    # As on a replica without the last two records:
+    master.command("HSET", partition.keys.state, "rid", "0" * 40, "next", 3)
+    partition.unconfirmed = partition.unconfirmed._replace(replication_id=b"0" * 40)
+    await log._watermark._confirm_all([partition])
+    assert partition.high_watermark == 3
 
 
 def test_rounds_are_less_frequent_under_load() -> None:
@@ -321,19 +323,20 @@ def test_rounds_are_less_frequent_under_load() -> None:
     assert busy.next(12.0, 1_001).interval_s == ROUND_S
 
 
-async def test_records_that_no_replica_has_are_not_deleted(topic: Topic, master: Server, replica: Server) -> None:
+async def test_records_that_no_replica_has_are_not_deleted(
+    log: Log, topic: Topic, master: Server, replica: Server
+) -> None:
     """DeleteRecords ends at the high watermark. After a failover, other records may follow there."""
-    async with log_at(master, copies=2) as log:
-        assert isinstance(await put(log, topic, 3, acks=-1), Appended)
-        replica.stop()
-        assert isinstance(await put(log, topic, 2), Appended)
-        assert await log.trim([(topic, 0, -1)]) == [3]
-        [beyond] = await log.trim([(topic, 0, 4)])
-        assert code_of(beyond) is ErrorCode.OFFSET_OUT_OF_RANGE
-        replica.cont()
-        in_step(master)
-        await followed(log, Read(topic, 0, 3, 1 << 20), 10)
-        assert await log.trim([(topic, 0, -1)]) == [5]
+    assert isinstance(await put(log, topic, 3, acks=-1), Appended)
+    replica.stop()
+    assert isinstance(await put(log, topic, 2), Appended)
+    assert await log.trim([(topic, 0, -1)]) == [3]
+    [beyond] = await log.trim([(topic, 0, 4)])
+    assert code_of(beyond) is ErrorCode.OFFSET_OUT_OF_RANGE
+    replica.cont()
+    in_step(master)
+    await followed(log, Read(topic, 0, 3, 1 << 20), 10)
+    assert await log.trim([(topic, 0, -1)]) == [5]
 
 
 def stored_watermark(server: Server, topic: Topic) -> int:
@@ -343,9 +346,7 @@ def stored_watermark(server: Server, topic: Topic) -> int:
 
 async def until_stored(server: Server, topic: Topic, offset: int) -> None:
     """Wait until this high watermark is stored."""
-    await asyncio.to_thread(
-        wait_until, lambda: stored_watermark(server, topic) == offset, 20, what="the high watermark is stored"
-    )
+    await until(lambda: stored_watermark(server, topic) == offset)
 
 
 @pytest.mark.parametrize("closes", [True, False])

@@ -7,16 +7,17 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.offsets import NO_COMMIT, Commit
-from redbroker.engine.log.log import Append, Read
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.log.log import Append
+from redbroker.errors import ErrorCode
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.types import TopicPartition
 from redbroker.wire.records import Record, build_batch
+from tests.support.engines import either_engine, read_partition
+from tests.support.errors import code_of, error_of
 
 NOW_MS = 1_800_000_000_000
 FIRST = TopicPartition("orders", 0)
@@ -24,13 +25,8 @@ FIRST = TopicPartition("orders", 0)
 
 @pytest.fixture(params=["memory", "valkey"])
 async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
-    if request.param == "memory":
-        async with Engine.in_memory(Settings(), lambda: NOW_MS) as engine:
-            yield engine
-    else:
-        url = request.getfixturevalue("valkey").url
-        async with Engine.open(Settings(storage_url=url, group_initial_rebalance_delay_ms=0)) as engine:
-            yield engine
+    async with either_engine(request, lambda: NOW_MS, group_initial_rebalance_delay_ms=0) as engine:
+        yield engine
 
 
 def a_batch(count: int = 1, *, time: int = 1000, **producer: Any) -> bytes:
@@ -40,21 +36,6 @@ def a_batch(count: int = 1, *, time: int = 1000, **producer: Any) -> bytes:
 async def put(engine: Engine, topic: Topic, batch: bytes) -> Any:
     [answer] = await engine.log.append([Append.of(topic, 0, batch)], acks=-1, timeout_ms=1000)
     return answer
-
-
-async def get(engine: Engine, topic: Topic, offset: int, epoch: int = -1) -> Any:
-    [result] = await engine.log.read([Read(topic, 0, offset, 1 << 20, epoch)], max_bytes=1 << 20)
-    return result
-
-
-def code(answer: Any) -> Any:
-    return answer.code if isinstance(answer, KafkaError) else answer
-
-
-async def error_of(call: Any) -> ErrorCode:
-    with pytest.raises(KafkaError) as caught:
-        await call
-    return caught.value.code
 
 
 # --- topics ---------------------------------------------------------------------------------------------------
@@ -67,8 +48,8 @@ async def test_a_topic_that_is_created_again_has_no_records_and_no_offsets(engin
     assert (await engine.offsets.fetch("g", [FIRST]))[FIRST].offset == 3
     await engine.topics.delete("orders")
     new = await engine.topics.create("orders", 1)
-    assert code(await put(engine, old, a_batch())) is ErrorCode.UNKNOWN_TOPIC_ID
-    assert (await get(engine, new, 0)).high_watermark == 0
+    assert code_of(await put(engine, old, a_batch())) is ErrorCode.UNKNOWN_TOPIC_ID
+    assert (await read_partition(engine, new)).high_watermark == 0
     assert (await engine.offsets.fetch("g", [FIRST]))[FIRST] == NO_COMMIT
 
 
@@ -82,7 +63,7 @@ async def test_a_producer_continues_in_a_topic_that_is_created_again(engine: Eng
     await engine.topics.delete("orders")
     topic = await engine.topics.create("orders", 1)
     assert [(await put(engine, topic, batch(number))).base_offset for number in (5, 6)] == [0, 1]
-    assert code(await put(engine, topic, batch(5, producer=8))) is ErrorCode.NOT_LEADER_OR_FOLLOWER
+    assert code_of(await put(engine, topic, batch(5, producer=8))) is ErrorCode.NOT_LEADER_OR_FOLLOWER
 
 
 # --- groups ---------------------------------------------------------------------------------------------------

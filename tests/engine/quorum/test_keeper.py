@@ -23,6 +23,7 @@ from redbroker.engine.redis.target import Access
 from redbroker.engine.slots import key_slot
 from redbroker.machines.quorum.shard import Step
 from redbroker.machines.quorum.state import QuorumState, Shard
+from tests.support.background import running
 from tests.support.clusters import Cluster
 from tests.support.quorum import COPY_OPTIONS, COPY_TIMEOUT_MS, Quorum, a_quorum
 from tests.support.servers import Server, started, wait_until
@@ -40,11 +41,11 @@ SLOWER_S = 4.0
 
 @pytest.fixture(scope="module", params=["servers", "cluster"])
 def quorum(request: pytest.FixtureRequest) -> Iterator[Quorum]:
-    with a_quorum(shards=2, redis_cluster=request.param == "cluster") as running:
-        for server in (server for shard in running.shards for server in shard):
+    with a_quorum(shards=2, redis_cluster=request.param == "cluster") as quorum:
+        for server in (server for shard in quorum.shards for server in shard):
             silent = ("CONFIG", "SET", "replica-serve-stale-data", "no")  # the voters must change it
             server.commands(silent, ("CLIENT", "KILL", "TYPE", "normal"))
-        yield running
+        yield quorum
 
 
 class Writer:
@@ -224,13 +225,9 @@ async def test_a_slow_look_at_a_server_does_not_repeat_the_order_to_it(monkeypat
         names = tuple(server.address for server in servers)
         shard = Shard(names[0], names, {names[0]: servers[0].info("run_id")})
         reign = StoredAtOnce(QuorumState("c", {}, (shard,)))
-        keeper = asyncio.create_task(ShardKeeper(reign, 0, Access(), 1.0).run())  # type: ignore[arg-type]
-        try:
+        async with running(ShardKeeper(reign, 0, Access(), 1.0).run):  # type: ignore[arg-type]
             await until(lambda: len(reign.state.shards[0].in_sync) == 2)
             assert len(orders) <= 2
-        finally:
-            keeper.cancel()
-            await asyncio.wait([keeper])
 
 
 async def test_a_shard_is_led_after_an_unexpected_error(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -246,8 +243,5 @@ async def test_a_shard_is_led_after_an_unexpected_error(monkeypatch: pytest.Monk
 
     monkeypatch.setattr("redbroker.engine.quorum.keeper.decide", decide)
     reign = StoredAtOnce(QuorumState("c", {}, (Shard(down, (down,), {}),)))
-    leading = asyncio.create_task(ShardKeeper(reign, 0, Access(), 0.1).run())  # type: ignore[arg-type]
-    try:
+    async with running(ShardKeeper(reign, 0, Access(), 0.1).run):  # type: ignore[arg-type]
         await until(lambda: calls > 1)
-    finally:
-        leading.cancel()

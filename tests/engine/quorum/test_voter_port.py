@@ -17,6 +17,7 @@ from redbroker.engine.quorum.port_access import PortAccess
 from redbroker.engine.quorum.voter_port import CommandError, VoterPort
 from redbroker.engine.redis.target import Access
 from redbroker.engine.redis.tls import StorageTls
+from tests.support.background import running
 from tests.support.certificates import Authority
 
 NO_LOGIN = Access()
@@ -33,10 +34,8 @@ async def a_port(access: Access = NO_LOGIN, *files: Path) -> AsyncIterator[int]:
     """A port that replies with what it has received."""
     server = VoterPort(PortAccess(access, *files), echo)
     _, port = server.listen("127.0.0.1", 0)
-    accepting = asyncio.create_task(server.accept())
-    yield port
-    accepting.cancel()
-    await asyncio.gather(accepting, return_exceptions=True)
+    async with running(server.accept):
+        yield port
 
 
 async def connect(port: int, **options: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

@@ -12,9 +12,10 @@ from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.redis.acked_pipeline import WAIT_SLICE_MS
 from redbroker.engine.slots import SLOTS, key_slot
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode
 from tests.engine.redis.replicated import BINARIES, stopped
 from tests.support.clusters import a_cluster, a_master
+from tests.support.errors import raises_code
 from tests.support.servers import Server, wait_until
 from tests.support.storages import ONCE, Load, keys_of, opened
 from tests.support.waiting import until
@@ -50,9 +51,8 @@ async def test_a_replica_that_hangs_is_not_counted_and_each_call_keeps_its_timeo
             # Other calls do not wait for the replica.
             assert await storage.run(ONCE, keys_of("other"), [1, b""]) == 1
             rejected = storage.run_acked(ONCE, keys_of("rejected"), [5, b""], replicas=1, timeout_ms=5000)
-            with pytest.raises(KafkaError) as failed:
+            with raises_code(ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER):
                 await rejected
-            assert failed.value.code is ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
             assert not long.done()
         assert await long == (1, 1)
 

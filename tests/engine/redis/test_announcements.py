@@ -42,6 +42,21 @@ async def settled(announcements: RedisAnnouncements, *channels: bytes) -> None:
         assert await announcements.wait({channel: 0}, 1_000_000, 5)
 
 
+@pytest.fixture
+async def storage(valkey: Server) -> AsyncIterator[RedisStorage]:
+    async with opened(valkey.url) as storage:
+        yield storage
+
+
+@pytest.fixture
+async def announcements(storage: RedisStorage) -> AsyncIterator[RedisAnnouncements]:
+    """Announcements whose subscription of `ONE` is active."""
+    announcements = RedisAnnouncements(storage, Settings())
+    await settled(announcements, ONE)
+    yield announcements
+    await announcements.close()
+
+
 async def announce(storage: RedisStorage, channel: bytes, written: int) -> None:
     await storage.call(channel, "SPUBLISH", channel, f"1 {written}")
 
@@ -52,88 +67,82 @@ def waiting(
     return asyncio.create_task(announcements.wait(known, missing, timeout_s))
 
 
-async def test_a_wait_ends_when_all_channels_together_have_enough_bytes(valkey: Server) -> None:
-    async with subscribed(valkey.url) as (storage, announcements):
-        await settled(announcements, ONE, TWO)
-        wait = waiting(announcements, {ONE: 100, TWO: 50}, 30)
-        await asyncio.sleep(0)
-        await announce(storage, ONE, 110)
-        await announce(storage, TWO, 69)
-        await asyncio.sleep(0.05)
-        assert not wait.done()
-        await announce(storage, TWO, 70)
-        assert await wait is True
+async def test_a_wait_ends_when_all_channels_together_have_enough_bytes(
+    storage: RedisStorage, announcements: RedisAnnouncements
+) -> None:
+    await settled(announcements, TWO)
+    wait = waiting(announcements, {ONE: 100, TWO: 50}, 30)
+    await asyncio.sleep(0)
+    await announce(storage, ONE, 110)
+    await announce(storage, TWO, 69)
+    await asyncio.sleep(0.05)
+    assert not wait.done()
+    await announce(storage, TWO, 70)
+    assert await wait is True
 
 
-async def test_a_wait_ends_at_its_timeout(valkey: Server) -> None:
-    async with subscribed(valkey.url) as (_, announcements):
-        await settled(announcements, ONE)
-        start = time.monotonic()
-        assert await announcements.wait({ONE: 0}, 1, 0.1) is False
-        assert 0.08 < time.monotonic() - start < 0.5
+async def test_a_late_reply_to_an_append_does_not_hide_a_later_announcement(
+    storage: RedisStorage, announcements: RedisAnnouncements
+) -> None:
+    other = waiting(announcements, {ONE: 0}, 20)
+    await asyncio.sleep(0)
+    await storage.call(ONE, "SPUBLISH", ONE, "2 20")
+    assert await other
+    announcements.announce(ONE, 1, 10)
+    assert announcements.end(ONE) == 2
+    assert await announcements.wait({ONE: 10}, 1, 0.1) is True
 
 
-async def test_a_late_reply_to_an_append_does_not_hide_a_later_announcement(valkey: Server) -> None:
-    async with subscribed(valkey.url) as (storage, announcements):
-        await settled(announcements, ONE)
-        other = waiting(announcements, {ONE: 0}, 20)
-        await asyncio.sleep(0)
-        await storage.call(ONE, "SPUBLISH", ONE, "2 20")
-        assert await other
-        announcements.announce(ONE, 1, 10)
-        assert announcements.end(ONE) == 2
-        assert await announcements.wait({ONE: 10}, 1, 0.1) is True
+async def test_an_announcement_between_read_and_wait_is_not_missed(
+    storage: RedisStorage, announcements: RedisAnnouncements
+) -> None:
+    other = waiting(announcements, {ONE: 0}, 1)
+    await asyncio.sleep(0)
+    await announce(storage, ONE, 10)
+    assert await other
+    assert await announcements.wait({ONE: 0}, 10, 0.1) is True
+    start = time.monotonic()
+    assert await announcements.wait({ONE: 10}, 1, 0.1) is False
+    assert 0.08 < time.monotonic() - start < 0.5, "without a new one, a wait ends at its timeout"
 
 
-async def test_an_announcement_between_read_and_wait_is_not_missed(valkey: Server) -> None:
-    async with subscribed(valkey.url) as (storage, announcements):
-        await settled(announcements, ONE)
-        other = waiting(announcements, {ONE: 0}, 1)
-        await asyncio.sleep(0)
-        await announce(storage, ONE, 10)
-        assert await other
-        assert await announcements.wait({ONE: 0}, 10, 0.1) is True
-        assert await announcements.wait({ONE: 10}, 1, 0.1) is False
+async def test_an_append_of_the_same_worker_ends_a_wait_without_redis(announcements: RedisAnnouncements) -> None:
+    wait = waiting(announcements, {ONE: 5}, 1)
+    await asyncio.sleep(0)
+    announcements.announce(ONE, 1, 6)
+    announcements.announce(b"no waiter", 1, 6)
+    assert wait.done() is False and await wait is True
 
 
-async def test_an_append_of_the_same_worker_ends_a_wait_without_redis(valkey: Server) -> None:
-    async with subscribed(valkey.url) as (_, announcements):
-        await settled(announcements, ONE)
-        wait = waiting(announcements, {ONE: 5}, 1)
-        await asyncio.sleep(0)
-        announcements.announce(ONE, 1, 6)
-        announcements.announce(b"no waiter", 1, 6)
-        assert wait.done() is False and await wait is True
-
-
-async def test_a_message_of_a_group_ends_waits_for_a_newer_version(valkey: Server) -> None:
-    async with subscribed(valkey.url) as (storage, announcements):
-        wake = b"rb:{g:orders}:wake"
-        await settled(announcements, wake)
-        before = 1_763_800_000_000_000  # versions are the server's microseconds
-        waits = [waiting(announcements, {wake: before}, 1) for _ in range(3)]
-        later = waiting(announcements, {wake: before + 5}, 1)
-        await asyncio.sleep(0)
-        await storage.call(wake, "SPUBLISH", wake, f"CompletingRebalance {before + 5}")
-        assert await asyncio.gather(*waits) == [True, True, True]
-        assert announcements.end(wake) == -1
-        assert not later.done()
-        assert await announcements.wait({wake: before}, 1, 0.1) is True  # it arrived before the wait
-        await storage.call(wake, "SPUBLISH", wake, f"Dead {before + 6}")
-        assert await later is True
+async def test_a_message_of_a_group_ends_waits_for_a_newer_version(
+    storage: RedisStorage, announcements: RedisAnnouncements
+) -> None:
+    wake = b"rb:{g:orders}:wake"
+    await settled(announcements, wake)
+    before = 1_763_800_000_000_000  # versions are the server's microseconds
+    waits = [waiting(announcements, {wake: before}, 1) for _ in range(3)]
+    later = waiting(announcements, {wake: before + 5}, 1)
+    await asyncio.sleep(0)
+    await storage.call(wake, "SPUBLISH", wake, f"CompletingRebalance {before + 5}")
+    assert await asyncio.gather(*waits) == [True, True, True]
+    assert announcements.end(wake) == -1
+    assert not later.done()
+    assert await announcements.wait({wake: before}, 1, 0.1) is True  # it arrived before the wait
+    await storage.call(wake, "SPUBLISH", wake, f"Dead {before + 6}")
+    assert await later is True
 
 
 @pytest.mark.parametrize("message", [b"", b"topics", b"Stable", b"Stable x", b"7", b"1 2 3", b"\xff\xfe 9a"])
-async def test_other_messages_are_ignored(valkey: Server, message: bytes) -> None:
-    async with subscribed(valkey.url) as (storage, announcements):
-        await settled(announcements, ONE)
-        wait = waiting(announcements, {ONE: 5}, 1)
-        await asyncio.sleep(0)
-        assert await storage.call(ONE, "SPUBLISH", ONE, message) == 1
-        await asyncio.sleep(0.02)
-        assert not wait.done()
-        await announce(storage, ONE, 6)
-        assert await wait is True
+async def test_other_messages_are_ignored(
+    storage: RedisStorage, announcements: RedisAnnouncements, message: bytes
+) -> None:
+    wait = waiting(announcements, {ONE: 5}, 1)
+    await asyncio.sleep(0)
+    assert await storage.call(ONE, "SPUBLISH", ONE, message) == 1
+    await asyncio.sleep(0.02)
+    assert not wait.done()
+    await announce(storage, ONE, 6)
+    assert await wait is True
 
 
 @pytest.mark.parametrize(("own", "other"), [(0, 1), (1, 0), (3, 12)])
@@ -167,13 +176,13 @@ async def test_two_versions_in_one_database_receive_the_announcements_of_each_ot
         assert counter.isdigit() and abs(int(counter) / 1_000_000 - time.time()) < 60
 
 
-async def test_a_lower_counter_ends_a_wait_because_the_log_was_replaced(valkey: Server) -> None:
-    async with subscribed(valkey.url) as (storage, announcements):
-        await settled(announcements, ONE)
-        wait = waiting(announcements, {ONE: 500}, 1)
-        await asyncio.sleep(0)
-        await announce(storage, ONE, 0)
-        assert await wait is True
+async def test_a_lower_counter_ends_a_wait_because_the_log_was_replaced(
+    storage: RedisStorage, announcements: RedisAnnouncements
+) -> None:
+    wait = waiting(announcements, {ONE: 500}, 1)
+    await asyncio.sleep(0)
+    await announce(storage, ONE, 0)
+    assert await wait is True
 
 
 async def test_idle_subscriptions_end_and_are_renewed(valkey: Server) -> None:

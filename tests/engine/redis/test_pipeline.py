@@ -23,6 +23,7 @@ from redbroker.engine.slots import key_slot
 from redbroker.errors import KafkaError
 from redbroker.wire.records import Record, build_batch
 from tests.engine.redis.replicated import stopped
+from tests.support.background import running
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.servers import Server
 from tests.support.storages import opened
@@ -322,16 +323,10 @@ class SlowNetwork:
 
 async def test_a_write_that_has_timed_out_never_replaces_a_later_one(valkey: Server) -> None:
     network = SlowNetwork(valkey)
-    running = asyncio.create_task(network.run())
-    storage = await RedisStorage.open(Settings(storage_url=network.url, storage_timeout_ms=500))
-    try:
+    async with running(network.run), opened(network.url, storage_timeout_ms=500) as storage:
         network.hold()
         old = [storage.call(b"k", "SET", b"k", text) for text in (bytes(50_000), b"old")]
         assert all(isinstance(each, KafkaError) for each in await asyncio.gather(*old, return_exceptions=True))
         await storage.call(b"k", "SET", b"k", b"new")
         await network.release()
         assert await storage.call(b"k", "GET", b"k") == b"new"
-    finally:
-        await storage.close()
-        running.cancel()
-        await asyncio.wait({running})

@@ -6,15 +6,14 @@ import asyncio
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine.redis import exposure
 from redbroker.engine.redis.inspection import check_quorum
 from redbroker.engine.redis.quorum_checks import check_copies, check_copy, check_new_copy, check_voters
-from redbroker.engine.redis.storage import RedisStorage
 from redbroker.machines.quorum.report import SILENT_MS_MAX, QuorumReport, VoterStatus
 from redbroker.machines.quorum.state import QuorumState, Shard
 from redbroker.machines.quorum.voter import Entry
 from tests.support.quorum import Quorum
+from tests.support.storages import opened
 
 VOTERS = {1: "a:6400", 2: "b:6400", 3: "c:6400"}
 COPIES = ("a:1", "b:1", "c:1")
@@ -94,15 +93,9 @@ def test_real_voters_are_asked(quorum: Quorum, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(exposure, "is_loopback", lambda host: False)
 
     async def check() -> list[str]:
-        settings = Settings(storage_url=quorum.url)
-        storage = await RedisStorage.open(settings)
-        try:
-            return [
-                f"{finding.server} {finding.sentence}"
-                for finding in (*await check_quorum(storage), *await exposure.check_exposure(storage, settings))
-            ]
-        finally:
-            await storage.close()
+        async with opened(quorum.url) as storage:
+            findings = (*await check_quorum(storage), *await exposure.check_exposure(storage, storage.settings))
+        return [f"{finding.server} {finding.sentence}" for finding in findings]
 
     found = "\n".join(asyncio.run(check()))
     assert "voter 1 is missing (Connection refused)" in found

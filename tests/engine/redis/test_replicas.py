@@ -12,12 +12,13 @@ import pytest
 
 from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.log.log import Read, ReadResult
+from redbroker.engine.log.log import Read
 from redbroker.engine.redis.inspection import inspect
 from redbroker.engine.redis.replicas import count_acked, names_of, non_replicas
 from redbroker.errors import ErrorCode
 from tests.engine.redis.replicated import BINARIES, TOO_FEW, accepted, put, rejected, stopped
 from tests.support.clusters import a_cluster, a_master, a_sentinel
+from tests.support.engines import read_partition
 from tests.support.replication_client import replication_client
 from tests.support.servers import Server, free_port, wait_until
 from tests.support.waiting import until
@@ -39,9 +40,7 @@ async def findings(engine: Engine) -> dict[str, str]:
 
 async def read_to(engine: Engine) -> int:
     """The high watermark."""
-    [result] = await engine.log.read([Read(await engine.topics.ensure("orders"), 0, 0, 1 << 20)], max_bytes=1 << 20)
-    assert isinstance(result, ReadResult), result
-    return result.high_watermark
+    return (await read_partition(engine, await engine.topics.ensure("orders"))).high_watermark
 
 
 async def check_rejected_while_hanging(engine: Engine, replica: Server) -> None:
@@ -190,6 +189,8 @@ async def test_a_replica_that_changes_its_address_is_counted_again() -> None:
 async def test_without_permission_for_role_all_connections_count() -> None:
     with a_master() as (master, replica):
         master.command("ACL", "SETUSER", "default", "-role")
+        async with Engine.open(Settings(storage_url=master.url)) as engine:
+            assert "+role" in (await findings(engine))[COUNTS_ALL], "also before the first write"
         async with an_engine(master.url) as engine:
             await accepted(engine)
             assert "rejects ROLE" in engine.storage.unnamed_reason
@@ -201,13 +202,6 @@ async def test_without_permission_for_role_all_connections_count() -> None:
             assert await rejected(engine)
             replica.cont()
             await accepted(engine)
-
-
-async def test_the_checks_report_that_role_is_forbidden() -> None:
-    with a_master() as (master, _):
-        master.command("ACL", "SETUSER", "default", "-role")
-        async with Engine.open(Settings(storage_url=master.url)) as engine:
-            assert "+role" in (await findings(engine))[COUNTS_ALL]
 
 
 async def test_an_unreachable_replica_counts_while_it_is_connected_to_its_master() -> None:

@@ -6,11 +6,11 @@ import asyncio
 import contextlib
 
 import hiredis
-import pytest
 
 from redbroker.engine.slots import key_slot
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode
 from tests.support.clusters import Cluster
+from tests.support.errors import raises_code
 from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, on_masters, opened
 
@@ -132,9 +132,8 @@ async def test_if_a_rejected_call_fails_later_ones_for_the_same_log_fail() -> No
             await asyncio.sleep(0)
         server.loading = False
         for call in calls:
-            with pytest.raises(KafkaError) as failed:
+            with raises_code(ErrorCode.NOT_LEADER_OR_FOLLOWER):
                 await call
-            assert failed.value.code is ErrorCode.NOT_LEADER_OR_FOLLOWER
         assert await storage.run(ONCE, keys_of("loading"), [3, b""]) == 3
     assert server.executed == [3]
     listening.close()

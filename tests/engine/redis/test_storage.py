@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from redbroker.errors import ErrorCode, KafkaError
+from tests.support.errors import raises_code
 from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, make_script, opened
 
@@ -35,9 +36,8 @@ async def test_an_error_of_a_script_is_raised_as_the_kafka_error(valkey: Server)
         assert rejected.value.code is ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
         assert rejected.value.message == "after 0"
         raising = make_script("raising", "return redis.call('NONSENSE')")
-        with pytest.raises(KafkaError) as unknown:
+        with raises_code(ErrorCode.UNKNOWN_SERVER_ERROR):
             await storage.run(raising, [b"k"], [])
-        assert unknown.value.code is ErrorCode.UNKNOWN_SERVER_ERROR
 
 
 async def test_calls_stay_in_order_if_the_scripts_are_missing(valkey: Server) -> None:
@@ -76,9 +76,8 @@ async def test_a_call_with_once_is_not_sent_again() -> None:
             again = storage.run(ONCE, keys_of("again"), [1, b""])
             await asyncio.sleep(0.05)
             await asyncio.to_thread(server.restart)
-            with pytest.raises(KafkaError) as failed:
+            with raises_code(ErrorCode.REQUEST_TIMED_OUT):
                 await once
-            assert failed.value.code is ErrorCode.REQUEST_TIMED_OUT
             assert await again == 1
 
 
@@ -111,9 +110,8 @@ async def test_calls_to_a_dead_server_fail_after_storage_retry_ms() -> None:
             server.kill()
             await asyncio.sleep(0.05)
             start = asyncio.get_running_loop().time()
-            with pytest.raises(KafkaError) as failed:
+            with raises_code(ErrorCode.NOT_LEADER_OR_FOLLOWER):
                 await storage.call(b"k", "GET", "k")
-            assert failed.value.code is ErrorCode.NOT_LEADER_OR_FOLLOWER
             assert 0.15 < asyncio.get_running_loop().time() - start < 0.5
 
 
@@ -139,9 +137,8 @@ async def test_a_full_server_rejects_writes_and_can_be_read(caplog: pytest.LogCa
             await storage.run(ONCE, keys_of("full"), [1, b"first"])
             server.command("CONFIG", "SET", "maxmemory", "1mb")
             for _ in range(3):
-                with pytest.raises(KafkaError) as failed:
+                with raises_code(ErrorCode.KAFKA_STORAGE_ERROR):
                     await storage.run(ONCE, keys_of("full"), [2, b"x" * 100_000])
-                assert failed.value.code is ErrorCode.KAFKA_STORAGE_ERROR
             [line] = [record.getMessage() for record in caplog.records if "rejects writes" in record.getMessage()]
             assert line.startswith(f"{server.address} rejects writes. Redis returned an error: OOM command not allowed")
             log, _ = keys_of("full")
@@ -170,9 +167,8 @@ async def test_pending_and_later_calls_fail_after_close(valkey: Server) -> None:
         waiting = storage.call(b"k", "BLPOP", "nothing", 0)
         await asyncio.sleep(0.05)
     for call in (waiting, storage.call(b"k", "GET", "k")):
-        with pytest.raises(KafkaError) as failed:
+        with raises_code(ErrorCode.NOT_LEADER_OR_FOLLOWER):
             await call
-        assert failed.value.code is ErrorCode.NOT_LEADER_OR_FOLLOWER
 
 
 async def test_large_writes_and_reads_succeed_while_writing_is_paused(valkey: Server) -> None:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from redbroker.engine import Engine
+from redbroker.engine.cluster.topic import Topic
 from tests.engine.shares.members import SETTINGS
 from tests.support.engines import either_engine
 
@@ -15,3 +16,8 @@ from tests.support.engines import either_engine
 async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
     async with either_engine(request, **SETTINGS) as engine:
         yield engine
+
+
+@pytest.fixture
+async def topic(engine: Engine) -> Topic:
+    return await engine.topics.create("jobs", 2)

@@ -9,11 +9,11 @@ from typing import Any
 
 from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
-from redbroker.engine.shares.dead_letters import DeadLetters
+from redbroker.engine.log.log import Append
 from redbroker.engine.shares.reader import Delivery, ShareReader, ShareRules
-from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits, SharePartition
+from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.errors import KafkaError
-from redbroker.wire.records import iter_records
+from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.waiting import until
 
 GROUP = "workers"
@@ -23,25 +23,18 @@ SHORT_LOCKS = {"group_share_record_lock_duration_ms": 1_000}
 
 
 class Member:
-    """Reads partition 0 by default. Without `dead_letters`, it collects the ranges for the dead-letter topic."""
+    """Reads partition 0 by default."""
 
     def __init__(
-        self, engine: Engine, topic: Topic, name: str = "ann", partitions: Sequence[int] = (0,),
-        dead_letters: DeadLetters | None = None, **options: Any,
-    ) -> None:  # fmt: skip
+        self, engine: Engine, topic: Topic, name: str = "ann", partitions: Sequence[int] = (0,), **options: Any
+    ) -> None:
         self.engine, self.topic, self.name = engine, topic, name
         self.partitions = [(topic, number) for number in partitions]
-        self.dead: list[AcquiredRange] = []
         self.settings = engine.settings
-        if dead_letters is None:
-            engine.shares.on_dead = self.copy
         self.reader = ShareReader(
             engine.shares, engine.log, GROUP, name, lambda: ShareRules.of(self.settings),
-            self.copy if dead_letters is None else dead_letters.copy, **options,
+            engine.dead_letters.copy, **options,
         )  # fmt: skip
-
-    def copy(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
-        self.dead += ranges
 
     async def read(self, most: int = 100, **options: Any) -> list[Any]:
         """The values that the member receives, or the error of a partition."""
@@ -60,6 +53,13 @@ class Member:
             while not (found := await self.read()):
                 await self.reader.wait(self.partitions, timeout_s)
         return found
+
+
+async def put(engine: Engine, topic: Topic, *numbers: int, partition: int = 0) -> None:
+    """Append one batch whose values are these numbers."""
+    records = [Record(index, 1000, None, b"%d" % number, []) for index, number in enumerate(numbers)]
+    [result] = await engine.log.append([Append.of(topic, partition, build_batch(records))], acks=-1, timeout_ms=5000)
+    assert not isinstance(result, KafkaError), result
 
 
 async def collect(members: Sequence[Member], count: int) -> list[tuple[int, float]]:

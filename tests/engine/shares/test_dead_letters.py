@@ -15,7 +15,7 @@ from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append, Read
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import Record, build_batch, iter_records
-from tests.engine.shares.members import GROUP, SETTINGS, SHORT_LOCKS, Member
+from tests.engine.shares.members import GROUP, SETTINGS, SHORT_LOCKS, Member, put
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -29,18 +29,13 @@ async def engine(valkey: Server) -> AsyncIterator[Engine]:
         yield engine
 
 
-@pytest.fixture
-async def topic(engine: Engine) -> Topic:
-    return await engine.topics.create("jobs", 2)
-
-
 async def reject_all(engine: Engine, topic: Topic, count: int, size: int = 1) -> Member:
     """A member that rejects `count` records, and then asks for more."""
     records = [Record(index, 1000, b"k%d" % index, b"%0*d" % (size, index)) for index in range(count)]
     for record in records:
         entry = Append.of(topic, 0, build_batch([record._replace(offset=0)]))
         assert not isinstance((await engine.log.append([entry], acks=-1, timeout_ms=5000))[0], KafkaError)
-    ann = Member(engine, topic, dead_letters=engine.dead_letters)
+    ann = Member(engine, topic)
     await ann.read(count, max_bytes=1 << 24)
     await ann.say("reject", 0, count - 1)
     await ann.read(count)
@@ -92,15 +87,15 @@ async def test_a_letter_says_where_its_record_is(engine: Engine, topic: Topic, w
 
 async def test_records_without_attempts_left_have_letters(engine: Engine, topic: Topic) -> None:
     await engine.topics.create("dlq.jobs", 1, ENABLED)
-    entry = Append.of(topic, 0, build_batch([Record(0, 1000, None, b"1")]))
-    await engine.log.append([entry], acks=-1, timeout_ms=5000)
-    ann = Member(engine, topic, dead_letters=engine.dead_letters)
+    await put(engine, topic, 1)
+    ann = Member(engine, topic)
     for _ in range(2):
         assert await ann.next() == [1]
         await ann.say("release", 0)
     await ann.read()
     [letter] = await letters(engine, 1)
     assert dict(letter.headers)["__dlq.errors.message"] == b"Offset delivery count exceeded the threshold."
+    await until_finished(engine, topic)
 
 
 async def test_large_records_need_several_batches(engine: Engine, topic: Topic) -> None:
@@ -136,9 +131,8 @@ async def test_letters_that_could_not_be_written_are_written_later(
     async def full(*args: Any, **options: Any) -> Any:
         return [KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, "Redis is full.")]
 
-    entry = Append.of(topic, 0, build_batch([Record(0, 1000, None, b"1")]))
-    await append([entry], acks=-1, timeout_ms=5000)
-    ann = Member(engine, topic, dead_letters=engine.dead_letters)
+    await put(engine, topic, 1)
+    ann = Member(engine, topic)
     await ann.read()
     ann.settings = engine.settings.model_copy(update=SHORT_LOCKS)
     await ann.say("reject", 0)

@@ -12,12 +12,11 @@ from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.keys import PartitionKeys
-from redbroker.engine.log.log import Append
 from redbroker.engine.shares.delayed import Schedule, new_id
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import TopicPartition
 from redbroker.wire.records import Record, build_batch
-from tests.engine.shares.members import GROUP, SETTINGS, Member, collect
+from tests.engine.shares.members import GROUP, SETTINGS, Member, collect, put
 from tests.support.servers import Server
 
 
@@ -64,11 +63,6 @@ async def test_records_arrive_at_their_time_and_once(engine: Engine, topic: Topi
     assert max(late_s) < 0.5  # on a busy machine
 
 
-async def test_a_record_that_is_due_now_needs_no_timer(engine: Engine, topic: Topic) -> None:
-    await add(engine, topic, 1)
-    assert await Member(engine, topic).next() == [1]
-
-
 async def test_records_that_no_member_appends_are_late(engine: Engine, topic: Topic) -> None:
     share, ann = engine.shares.of(topic, 0, GROUP), Member(engine, topic)
     for delay_ms in (0, 50, 60_000):
@@ -106,8 +100,7 @@ async def test_other_records_do_not_wait_for_one_that_cannot_be_appended(
 
     monkeypatch.setattr(engine.log, "append_due", failing)
     assert await ann.read() == []
-    [stored] = await engine.log.append([Append.of(topic, 0, a_record(1))], acks=-1, timeout_ms=5000)
-    assert not isinstance(stored, KafkaError)
+    await put(engine, topic, 1)
     await add(engine, topic, 2)
     assert await ann.next() == [1]
     assert await ann.next() == [2]
@@ -142,10 +135,11 @@ async def test_a_unique_key_is_free_when_its_record_is_finished(engine: Engine, 
 
 
 async def test_a_waiting_record_can_be_cancelled(engine: Engine, topic: Topic) -> None:
-    await add(engine, topic, 1, 60_000, unique="invoice")
+    added, id = new_id(), new_id()
+    assert await add(engine, topic, 1, 60_000, id=added, unique="invoice")
     assert await engine.delayed.count(topic, 0) == 1
-    id = new_id()
     assert await engine.delayed.cancel(topic, 0, GROUP, "invoice", id=id)
+    assert await add(engine, topic, 1, 60_000, id=added, unique="invoice")  # repeated: it stores nothing
     assert await engine.delayed.count(topic, 0) == 0
     assert await engine.delayed.cancel(topic, 0, GROUP, "invoice", id=id)  # repeated, because the reply was lost
     assert not await engine.delayed.cancel(topic, 0, GROUP, "invoice", id=new_id())
@@ -178,14 +172,6 @@ async def test_a_record_in_the_log_can_be_cancelled_until_a_member_handles_it(en
     assert await ann.next() == [3]
     await ann.say("accept", 3)
     assert not await cancel(), "it is finished"
-
-
-async def test_a_repeated_call_does_not_store_a_cancelled_record_again(engine: Engine, topic: Topic) -> None:
-    id = new_id()
-    assert await add(engine, topic, 1, 60_000, id=id, unique="invoice")
-    assert await engine.delayed.cancel(topic, 0, GROUP, "invoice", id=new_id())
-    assert await add(engine, topic, 1, 60_000, id=id, unique="invoice")  # the reply to the first call was lost
-    assert await engine.delayed.count(topic, 0) == 0
 
 
 async def test_each_time_of_a_schedule_is_used_once(engine: Engine, topic: Topic) -> None:

@@ -16,24 +16,11 @@ from redbroker.engine.shares.reader import MISS_S, PAUSE_S_MAX
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits, SharePartition
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import Record, build_batch
-from tests.engine.shares.members import GROUP, SETTINGS, SHORT_LOCKS, Member, collect
+from tests.engine.shares.members import GROUP, SETTINGS, SHORT_LOCKS, Member, collect, put
 from tests.support.log_transactions import LogWriter
 from tests.support.servers import Server
 from tests.support.signs import still_waits
 from tests.support.waiting import until
-
-
-@pytest.fixture
-async def topic(engine: Engine) -> Topic:
-    return await engine.topics.create("jobs", 2)
-
-
-async def put(engine: Engine, topic: Topic, *numbers: int, partition: int = 0, **batch: Any) -> None:
-    records = [Record(index, 1000, None, b"%d" % number, []) for index, number in enumerate(numbers)]
-    [result] = await engine.log.append(
-        [Append.of(topic, partition, build_batch(records, **batch))], acks=-1, timeout_ms=5000
-    )
-    assert not isinstance(result, KafkaError), result
 
 
 async def test_members_share_the_records_of_a_partition(engine: Engine, topic: Topic) -> None:
@@ -147,25 +134,6 @@ async def test_where_a_new_group_begins(engine: Engine, topic: Topic, reset: str
     await put(engine, topic, 2)
     assert await ann.next() == [2]
     assert await Member(engine, topic, "ben").read() == []
-
-
-async def test_records_without_attempts_left_go_to_the_dead_letters(engine: Engine, topic: Topic) -> None:
-    ann = Member(engine, topic)
-    ann.settings = engine.settings.model_copy(
-        update={"group_share_dlq_topic": "dlq.jobs", "group_share_delivery_count_limit": 2}
-    )
-    await put(engine, topic, 0, 1, 2)
-    assert await ann.next() == [0, 1, 2]
-    await ann.say("release", 0)
-    await ann.say("reject", 1)
-    await ann.say("accept", 2)
-    assert await ann.next() == [0]
-    await ann.say("release", 0)
-    await ann.read()
-    assert sorted((each.first_offset, each.owner) for each in ann.dead) == [(0, b"!1"), (1, b"!2")]
-    share = engine.shares.of(topic, 0, GROUP)
-    await share.copied(ann.dead)
-    assert (await share.describe())[1:4] == (3, 0, {})
 
 
 async def test_partitions_share_the_limit(engine: Engine, topic: Topic) -> None:

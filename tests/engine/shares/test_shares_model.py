@@ -19,11 +19,11 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.wire.records import Record, build_batch
+from tests.support.engines import either_engine
 
 GROUP = "workers"
 MEMBERS = ("ann", "ben", "cai")
@@ -53,10 +53,7 @@ class State(NamedTuple):
 @pytest.fixture(params=["memory", "valkey"])
 def started(request: pytest.FixtureRequest) -> Iterator[tuple[asyncio.Runner, Engine]]:
     with asyncio.Runner() as runner:
-        if request.param == "memory":
-            opened = Engine.in_memory(Settings(), lambda: 1_800_000_000_000)
-        else:
-            opened = Engine.open(Settings(storage_url=request.getfixturevalue("valkey").url))
+        opened = either_engine(request, lambda: 1_800_000_000_000)
         engine = runner.run(opened.__aenter__())
         yield runner, engine
         runner.run(opened.__aexit__(None, None, None))
@@ -205,11 +202,8 @@ def test_each_record_is_acquired_until_it_is_finished(
         def all_is_stored(self) -> None:
             stored = runner.run(in_flight(engine, self.share))
             for offset, each in self.flying.items():
-                owner = (
-                    each.owner.decode() if isinstance(each.owner, bytes) else f"={each.owner}" if each.owner else "-"
-                )
                 attempts, stored_owner = stored.pop(offset)
-                assert (offset, attempts, stored_owner) == (offset, each.attempts, owner)
+                assert (offset, attempts, stored_owner) == (offset, each.attempts, each.stored_owner)
             assert stored.keys() <= self.deleted.keys()
 
         @invariant()

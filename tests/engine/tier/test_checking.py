@@ -11,23 +11,12 @@ from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.tier.checking import Checking
 from redbroker.engine.tier.objects import LogObject
-from tests.support.tiered import (
-    LOCAL_NOTHING,
-    TIERED,
-    clean,
-    copy,
-    in_bucket,
-    local_range,
-    put,
-    read_all,
-)  # fmt: skip
+from tests.support.tiered import LOCAL_NOTHING, TIERED, clean, copied_topic, copy, in_bucket, local_range, put, read_all
 
 
 async def a_topic(engine: Engine, configs: dict[str, str] = LOCAL_NOTHING) -> tuple[Topic, list[str]]:
     """A topic with 100 records in the bucket, and the paths of its objects."""
-    topic = await engine.topics.create("t", configs=configs)
-    await put(engine, topic, 50)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 50, configs)
     paths = [f"{engine.cluster_id}/log/{path}" for path in await in_bucket(engine)]
     assert len(paths) > 3
     return topic, paths
@@ -66,9 +55,7 @@ async def add(engine: Engine, path: str, **changes: Any) -> str:
 async def test_nothing_is_wrong_with_what_workers_have_written(engine: Engine) -> None:
     topic, paths = await a_topic(engine)
     await engine.log.trim([(topic, 0, 50)])
-    deleted = await engine.topics.create("deleted", configs=LOCAL_NOTHING)
-    await put(engine, deleted, 20)
-    await copy(engine, deleted)
+    await copied_topic(engine, 20, name="deleted")
     await engine.topics.delete("deleted")
     assert await problems(engine, read=True, fix=True) == []
     assert len(await in_bucket(engine)) > len(paths)

@@ -18,7 +18,17 @@ from redbroker.engine.tier.cleaning import CLOCKS_MAX_MS
 from redbroker.engine.tier.objects import LogObject, partition_path
 from redbroker.errors import KafkaError
 from tests.support.servers import Server
-from tests.support.tiered import LOCAL_NOTHING, clean, copy, in_bucket, local_range, put, read_all, tiered_engine
+from tests.support.tiered import (
+    LOCAL_NOTHING,
+    clean,
+    copied_topic,
+    copy,
+    in_bucket,
+    local_range,
+    put,
+    read_all,
+    tiered_engine,
+)
 from tests.support.waiting import until
 
 
@@ -31,9 +41,7 @@ async def engine(request: Any, tmp_path: Path) -> AsyncIterator[Engine]:
 
 
 async def test_objects_are_deleted_an_hour_after_their_records(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 100)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 100)
     before = await in_bucket(engine)
     await engine.log.trim([(topic, 0, 100)])
     await clean(engine, topic, due=False)
@@ -47,21 +55,20 @@ async def test_objects_are_deleted_an_hour_after_their_records(engine: Engine) -
     assert await engine.storage.call(waste, "ZCARD", waste) == 0
 
 
-async def test_an_object_in_use_stays_whatever_waste_says(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 30)
-    await copy(engine, topic)
+async def test_objects_in_use_and_their_topic_stay_whatever_waste_says(engine: Engine) -> None:
+    topic = await copied_topic(engine, 30)
     before, keys = await in_bucket(engine), engine.log.partitions.get(topic, 0).keys
     for name in await engine.storage.call(keys.objects, "ZRANGE", keys.objects, 0, -1):
         await engine.storage.call(keys.waste, "ZADD", keys.waste, 1, name)
+    deleted_topics = MetaKeys("rb").waste
+    await engine.storage.call(deleted_topics, "ZADD", deleted_topics, 1, topic.hex + b" t")
     await clean(engine, topic)
     assert await in_bucket(engine) == before
+    assert (await local_range(engine, topic))[0] == 0
 
 
 async def test_nothing_is_deleted_if_the_clocks_differ(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 30)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 30)
     await engine.log.trim([(topic, 0, 60)])
     before, own = await in_bucket(engine), engine.tier.cleaning
     assert own is not None
@@ -72,13 +79,9 @@ async def test_nothing_is_deleted_if_the_clocks_differ(engine: Engine) -> None:
 
 
 async def test_all_objects_of_a_deleted_topic_are_deleted_and_those_of_the_next_one_stay(engine: Engine) -> None:
-    old = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, old, 30)
-    await copy(engine, old)
+    await copied_topic(engine, 30)
     await engine.topics.delete("t")
-    new = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, new, 30)
-    await copy(engine, new)
+    new = await copied_topic(engine, 30)
     before = await in_bucket(engine)
     await clean(engine, new, due=False)
     assert await in_bucket(engine) == before
@@ -90,9 +93,7 @@ async def test_all_objects_of_a_deleted_topic_are_deleted_and_those_of_the_next_
 
 
 async def test_an_upload_that_ends_after_its_topic_was_deleted_leaves_nothing(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 30)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 30)
     late, bucket = await in_bucket(engine), engine.tier.bucket
     assert bucket is not None
     await engine.topics.delete("t")
@@ -104,17 +105,6 @@ async def test_an_upload_that_ends_after_its_topic_was_deleted_leaves_nothing(en
     await clean(engine)
     waste = engine.tier.cleaning._keys.waste
     assert await engine.storage.call(waste, "EXISTS", waste) == 0
-
-
-async def test_a_topic_that_exists_keeps_its_objects_whatever_waste_says(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 30)
-    await copy(engine, topic)
-    before, waste = await in_bucket(engine), engine.tier.cleaning._keys.waste
-    await engine.storage.call(waste, "ZADD", waste, 1, topic.hex + b" t")
-    await clean(engine)
-    assert await in_bucket(engine) == before
-    assert (await local_range(engine, topic))[0] == 0
 
 
 async def test_thousands_of_objects_are_deleted_in_steps(valkey: Any, tmp_path: Path) -> None:
@@ -150,9 +140,7 @@ async def test_thousands_of_objects_are_deleted_in_steps(valkey: Any, tmp_path: 
 
 async def test_nothing_is_deleted_while_a_replica_is_missing(valkey: Any, tmp_path: Path) -> None:
     async with tiered_engine(valkey.url, tmp_path, storage_timeout_ms=500) as engine:
-        topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-        await put(engine, topic, 30)
-        await copy(engine, topic)
+        topic = await copied_topic(engine, 30)
         await engine.log.trim([(topic, 0, 60)])
         before = await in_bucket(engine)
         engine.durability.set_replicas([([(0, 16_383)], 1)])
@@ -167,11 +155,8 @@ async def test_nothing_is_deleted_while_a_replica_is_missing(valkey: Any, tmp_pa
 async def test_redis_restarts_without_the_last_deletions(tmp_path: Path) -> None:
     with Server() as server:
         async with tiered_engine(server.url, tmp_path, storage_retry_ms=5_000) as engine:
-            deleted = await engine.topics.create("deleted", configs=LOCAL_NOTHING)
-            shorter = await engine.topics.create("shorter", configs=LOCAL_NOTHING)
-            for topic in (deleted, shorter):
-                await put(engine, topic, 30)
-                await copy(engine, topic)
+            deleted = await copied_topic(engine, 30, name="deleted")
+            shorter = await copied_topic(engine, 30, name="shorter")
             server.command("SAVE")
             await engine.topics.delete("deleted")
             await engine.log.trim([(shorter, 0, 50)])
@@ -228,10 +213,8 @@ async def test_whatever_happens_the_bucket_has_exactly_what_the_log_needs(
 
 
 async def test_a_worker_deletes_by_itself_what_is_due(engine: Engine) -> None:
-    kept, deleted = [await engine.topics.create(name, configs=LOCAL_NOTHING) for name in ("kept", "deleted")]
-    for topic in (kept, deleted):
-        await put(engine, topic, 30)
-        await copy(engine, topic)
+    kept = await copied_topic(engine, 30, name="kept")
+    await copied_topic(engine, 30, name="deleted")
     await engine.topics.delete("deleted")
     await engine.log.trim([(kept, 0, 60)])
     partition, cleaning = engine.log.partitions.get(kept, 0), engine.tier.cleaning

@@ -11,7 +11,7 @@ from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.tier.objects import LogObject
 from redbroker.errors import ErrorCode, KafkaError
-from tests.support.tiered import LOCAL_NOTHING, TIERED, copy, local_range, put, read_all, tiered_engine
+from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, copy, local_range, put, read_all, tiered_engine
 
 
 async def names(engine: Engine, topic: Topic, key: str = "objects") -> list[LogObject]:
@@ -22,10 +22,11 @@ async def names(engine: Engine, topic: Topic, key: str = "objects") -> list[LogO
     return [each for each in found if each is not None]
 
 
-async def test_objects_follow_each_other_without_gaps(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=TIERED)
-    await put(engine, topic, 60)
-    await copy(engine, topic)
+async def test_objects_follow_each_other_without_gaps_and_redis_keeps_what_local_retention_allows(
+    engine: Engine,
+) -> None:
+    topic = await copied_topic(engine, 60, {**TIERED, "local.retention.bytes": "1000000"})
+    assert await local_range(engine, topic) == (0, 0, 120)
     objects = await names(engine, topic)
     assert len(objects) >= 5
     assert objects[0].first_offset == 0
@@ -48,9 +49,7 @@ async def test_few_records_wait_for_more(valkey: Any, tmp_path: Path) -> None:
 
 
 async def test_records_leave_redis_early_while_it_fills_up(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    topic = await engine.topics.create("t", configs={**TIERED, "local.retention.ms": "-1"})
-    await put(engine, topic, 80)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 80, {**TIERED, "local.retention.ms": "-1"})
     assert (await local_range(engine, topic))[1] == 0
     engine.pressure.filling.set()
     await copy(engine, topic)

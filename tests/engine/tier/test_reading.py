@@ -16,7 +16,7 @@ from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.servers import Server
 from tests.support.slow_link import slow_link
-from tests.support.tiered import LOCAL_NOTHING, copy, local_range, put, read_all, tiered_engine
+from tests.support.tiered import LOCAL_NOTHING, copied_topic, copy, local_range, put, read_all, tiered_engine
 
 
 class Slow:
@@ -39,9 +39,7 @@ class Slow:
 
 
 async def test_small_objects_need_one_request_each_and_are_loaded_ahead(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 100)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 100)
     objects = engine.tier.stats.copied_objects
     slow = Slow(engine, 0.01)
     assert await read_all(engine, topic) == list(range(200))
@@ -50,9 +48,7 @@ async def test_small_objects_need_one_request_each_and_are_loaded_ahead(engine: 
 
 
 async def test_many_readers_share_a_request(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 20)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 20)
     slow = Slow(engine, 0.05)
     reads = [engine.log.read([Read(topic, 0, offset, 1)], max_bytes=1) for offset in (0, 0, 1, 2, 3, 3)]
     results = [result for [result] in await asyncio.gather(*reads)]
@@ -61,9 +57,7 @@ async def test_many_readers_share_a_request(engine: Engine) -> None:
 
 
 async def test_a_damaged_object_is_an_error_and_not_wrong_records(engine: Engine, tmp_path: Path) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 10)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 10)
     [path] = [each for each in (tmp_path / "bucket").rglob("0000000000000000-*") if each.is_file()][:1]
     data = bytearray(path.read_bytes())
     data[-100] ^= 1
@@ -76,9 +70,7 @@ async def test_a_damaged_object_is_an_error_and_not_wrong_records(engine: Engine
 
 async def test_after_redis_has_lost_records_the_new_ones_at_their_offsets_are_returned(engine: Engine) -> None:
     """As after a restart without the last second: the end of the log, and the objects of it, are gone in Redis."""
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 20)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 20)
     keys = engine.log.partitions.get(topic, 0).keys
     saved = {key: await engine.storage.call(key, "DUMP", key) for key in (keys.state, keys.objects, keys.epochs)}
     await put(engine, topic, 20)
@@ -129,9 +121,7 @@ async def test_redis_keeps_the_connection_of_an_app_with_a_slow_link(
 
 
 async def test_an_app_gets_an_error_if_no_worker_can_read_the_bucket(engine: Engine, valkey: Any) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 20)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 20)
     await engine.workers.deregister()
     async with Engine.open(engine.settings.model_copy(update={"storage_url": valkey.url, "tier_url": None})) as app:
         [result] = await asyncio.wait_for(app.log.read([Read(topic, 0, 0, 1_000)], max_bytes=1_000), 5)

@@ -38,6 +38,7 @@ from tests.support.tiered import (
     LOCAL_NOTHING,
     TIERED,
     clean,
+    copied_topic,
     copy,
     in_bucket,
     local_range,
@@ -236,9 +237,7 @@ async def test_a_recovery_can_be_killed_at_each_step(
 
 async def test_objects_of_deleted_records_are_deleted_after_the_recovery(valkey: Any, bucket: str) -> None:
     async with tiered_engine(valkey.url, bucket) as engine:
-        topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-        await put(engine, topic, 50)
-        await copy(engine, topic)
+        topic = await copied_topic(engine, 50)
         await engine.log.trim([(topic, 0, 60)])
         await write_snapshot(engine)
         before = await in_bucket(engine)
@@ -433,9 +432,7 @@ async def test_objects_before_a_missing_one_are_kept_until_it_is_back(
     valkey: Any, bucket: str, tmp_path: Path, epochs: int
 ) -> None:
     async with tiered_engine(valkey.url, bucket) as engine:
-        topic = await engine.topics.create("t", configs=TIERED)
-        await put(engine, topic, 50)
-        await copy(engine, topic)
+        topic = await copied_topic(engine, 50, TIERED)
         if epochs > 1:
             state = engine.log.partitions.get(topic, 0).keys.state
             await engine.storage.call(state, "HSET", state, "rid", "that of another master")
@@ -483,6 +480,11 @@ async def test_a_deleted_topic_is_restored(valkey: Any, bucket: str) -> None:
 
         await engine.topics.delete("t")  # again
         assert not await engine.storage.call(b"rb:{t:0}:log", "EXISTS", b"rb:{t:0}:log")
+        await clean(engine, due=False)
+        await again(valkey.url, bucket, missing=True)  # from the newest snapshot
+        await engine.topics.reload()
+        await clean(engine, topic)
+        assert await read_all(engine, topic) == list(range(copied))
 
 
 async def test_one_master_of_a_redis_cluster_is_lost(cluster: Cluster, bucket: str) -> None:
@@ -538,23 +540,10 @@ async def test_only_the_master_of_the_metadata_is_lost(cluster: Cluster, bucket:
             assert read == list(range(42 if each["kept"] else each["records"]))
 
 
-async def test_a_topic_that_was_deleted_by_mistake_comes_back(valkey: Any, bucket: str) -> None:
-    async with tiered_engine(valkey.url, bucket) as engine:
-        topic, copied = await filled(engine)
-        await engine.topics.delete("t")
-        await clean(engine, due=False)
-        await again(valkey.url, bucket, missing=True)
-        await engine.topics.reload()
-        await clean(engine, topic)
-        assert await read_all(engine, engine.topics.get("t") or topic) == list(range(copied))
-
-
 async def test_workers_from_before_the_loss_do_not_prevent_a_recovery(valkey: Any, bucket: str) -> None:
     """After the loss, any command that opens Redis stores a new cluster id there."""
     async with tiered_engine(valkey.url, bucket) as worker:
-        topic = await worker.topics.create("t", configs=TIERED)
-        await put(worker, topic, 5)
-        await copy(worker, topic)
+        await copied_topic(worker, 5, TIERED)
         await write_snapshot(worker)
         await worker.workers.register("127.0.0.1", 9092, settings=[(CLUSTER_ID, worker.cluster_id)])
         await asyncio.sleep(4 * RELOAD_GAP_S)  # otherwise the worker may notice the loss first

@@ -21,8 +21,8 @@ from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import TopicPartition
 from tests.support.errors import raises_code
 from tests.support.tiered import (
-    LOCAL_NOTHING,
     TIERED,
+    copied_topic,
     copy,
     in_bucket,
     local_range,
@@ -49,9 +49,7 @@ async def objects(engine: Engine, topic: Topic) -> list[bytes]:
 
 
 async def test_a_lost_partition_is_read_from_the_start_and_written_on(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 100)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 100)
     copied = (await local_range(engine, topic))[1]
     await put(engine, topic, 5)
     before = (await engine.log.partitions.state(engine.log.partitions.get(topic, 0))).leader_epoch
@@ -74,9 +72,7 @@ async def test_a_lost_partition_is_read_from_the_start_and_written_on(engine: En
 
 
 async def test_a_share_group_continues_in_a_restored_partition(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 100)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 100)
     share = engine.shares.of(topic, 0, "workers")
     await share.move(50)
     await write_snapshot(engine)
@@ -86,9 +82,7 @@ async def test_a_share_group_continues_in_a_restored_partition(engine: Engine) -
 
 
 async def test_an_evicted_log_is_restored_by_the_next_copy(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=TIERED)
-    await put(engine, topic, 100)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 100, TIERED)
     assert await local_range(engine, topic) == (0, 0, 200)
     await put(engine, topic, 3)
     await lose(engine, topic, "log")
@@ -104,9 +98,7 @@ async def test_an_evicted_log_is_restored_by_the_next_copy(engine: Engine) -> No
 
 @pytest.mark.parametrize("need", ["read", "search", "copy", "check"])
 async def test_evicted_names_are_restored_when_they_are_needed(engine: Engine, need: str) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 100)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 100)
     names = await objects(engine, topic)
     await lose(engine, topic, "objects")
     if need == "search":
@@ -127,9 +119,7 @@ async def test_evicted_names_are_restored_when_they_are_needed(engine: Engine, n
 
 
 async def test_an_app_lets_a_worker_restore_evicted_names(engine: Engine, valkey: Any) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 50)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 50)
     assert len(await read_all(engine, topic)) == 100  # so the worker has the records in memory
     await lose(engine, topic, "objects")
     async with Engine.open(Settings(storage_url=valkey.url)) as app:
@@ -139,9 +129,7 @@ async def test_an_app_lets_a_worker_restore_evicted_names(engine: Engine, valkey
 
 
 async def test_names_before_a_lost_object_stay_missing(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 50)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 50)
     names, [_, lost, *_] = await objects(engine, topic), await in_bucket(engine)
     assert engine.tier.bucket is not None
     await engine.tier.bucket.delete([f"{engine.cluster_id}/log/{lost}"])
@@ -152,9 +140,7 @@ async def test_names_before_a_lost_object_stay_missing(engine: Engine) -> None:
 
 
 async def test_deleted_records_stay_deleted(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=TIERED)
-    await put(engine, topic, 100)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 100, TIERED)
     await engine.log.trim([(topic, 0, 77)])
     await write_snapshot(engine)
     await lose(engine, topic)
@@ -171,9 +157,7 @@ async def test_a_new_topic_without_objects_is_opened_empty(engine: Engine) -> No
 
 @pytest.mark.parametrize("empty", [False, True])
 async def test_without_the_bucket_the_partition_stays_missing(engine: Engine, tmp_path: Path, *, empty: bool) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 50)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 50)
     assert engine.tier.owner is not None
     await engine.tier.owner.claim()
     await engine.tier.owner.check()
@@ -195,9 +179,7 @@ async def test_without_the_bucket_the_partition_stays_missing(engine: Engine, tm
 
 
 async def test_an_app_lets_a_worker_restore_a_partition(engine: Engine, valkey: Any) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 50)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 50)
     await lose(engine, topic)
     async with Engine.open(Settings(storage_url=valkey.url)) as app:
         with raises_code(ErrorCode.KAFKA_STORAGE_ERROR, match="restores it now"):

@@ -15,7 +15,7 @@ from redbroker.engine.log.log import Append
 from redbroker.engine.tier.status import TierStatus, overdue, tier_status
 from redbroker.wire.log_object import HEAD_BYTES
 from redbroker.wire.records import Record, build_batch
-from tests.support.tiered import LOCAL_NOTHING, TIERED, copy, put
+from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, copy, put
 
 MIB = 1024 * 1024
 
@@ -57,9 +57,7 @@ async def test_the_size_in_the_bucket_is_that_of_the_objects(engine: Engine, tmp
 
 
 async def test_records_wait_since_they_came_and_not_since_the_last_copy(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=TIERED)
-    await put(engine, topic, 10)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 10, TIERED)
     assert (await status(engine, topic))[4:] == (0, 0)
     keys = engine.log.partitions.get(topic, 0).keys
     now_ms = int(time.time() * 1000)
@@ -71,9 +69,7 @@ async def test_records_wait_since_they_came_and_not_since_the_last_copy(engine: 
 
 
 async def test_old_records_that_were_sent_now_have_not_waited_for_years(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=TIERED)
-    await put(engine, topic, 10)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 10, TIERED)
     await put(engine, topic, 1, at_ms=1)
     assert (await status(engine, topic)).waiting_s < 10
 

@@ -19,14 +19,12 @@ from redbroker.errors import KafkaError
 from redbroker.types import TopicPartition
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server
-from tests.support.tiered import LOCAL_NOTHING, TIERED, copy, local_range, put, read_all, tiered_engine
+from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, copy, local_range, put, read_all, tiered_engine
 from tests.support.waiting import until
 
 
-async def test_each_record_is_read_once_from_the_bucket_or_from_redis(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 100)
-    await copy(engine, topic)
+async def test_each_record_is_read_once_and_found_by_time_in_the_bucket_or_in_redis(engine: Engine) -> None:
+    topic = await copied_topic(engine, 100)
     await put(engine, topic, 5)
     start, local_start, end = await local_range(engine, topic)
     assert (start, end) == (0, 210)
@@ -34,36 +32,18 @@ async def test_each_record_is_read_once_from_the_bucket_or_from_redis(engine: En
     assert await read_all(engine, topic) == list(range(210))
     assert await read_all(engine, topic, 77, nbytes=1) == list(range(77, 210))
     assert await read_all(engine, topic, committed=True) == list(range(210))
+    for offset in (0, 1, 44, 199, 201, 209):
+        assert await engine.log.find_time([(topic, 0, 1_000 + offset)]) == [(offset, 1_000 + offset, 1)]
+    assert await engine.log.find_time([(topic, 0, 1_210)]) == [None]
+    assert await engine.log.find_max_time([(topic, 0)]) == [(209, 1_209, 1)]
 
 
 async def test_an_app_without_access_to_the_bucket_reads_the_same(engine: Engine, valkey: Any) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 100)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 100)
     async with Engine.open(Settings(storage_url=valkey.url)) as app:
         assert await read_all(app, topic) == list(range(200))
         assert await app.log.find_time([(topic, 0, 1_051)]) == [(51, 1_051, 1)]
         assert await app.log.find_max_time([(topic, 0)]) == [(199, 1_199, 1)]
-
-
-async def test_redis_keeps_what_local_retention_allows(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs={**TIERED, "local.retention.bytes": "1000000"})
-    await put(engine, topic, 50)
-    await copy(engine, topic)
-    assert await local_range(engine, topic) == (0, 0, 100)
-    keys = engine.log.partitions.get(topic, 0).keys
-    assert await engine.storage.call(keys.objects, "ZCARD", keys.objects) > 3
-
-
-async def test_records_are_found_by_time_in_both_places(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 50)
-    await copy(engine, topic)
-    await put(engine, topic, 2)
-    for offset in (0, 1, 44, 99, 101, 103):
-        assert await engine.log.find_time([(topic, 0, 1_000 + offset)]) == [(offset, 1_000 + offset, 1)]
-    assert await engine.log.find_time([(topic, 0, 1_104)]) == [None]
-    assert await engine.log.find_max_time([(topic, 0)]) == [(103, 1_103, 1)]
 
 
 async def test_a_wrong_url_can_be_corrected(valkey: Any, tmp_path: Path) -> None:
@@ -98,9 +78,7 @@ async def test_the_bucket_can_be_changed_until_a_topic_is_tiered(valkey: Any, tm
 async def test_a_search_by_time_continues_in_the_bucket_if_records_leave_redis_meanwhile(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 50)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 50)
     await put(engine, topic, 50)
     tier = engine.log.partitions.tier
     assert tier is not None
@@ -130,9 +108,7 @@ async def test_records_without_timestamps_are_no_newest_ones(engine: Engine) -> 
 
 
 async def test_many_readers_in_an_app_share_what_a_worker_returns(engine: Engine, valkey: Any) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 100)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 100)
     async with Engine.open(Settings(storage_url=valkey.url)) as app:
         reads = [app.log.read([Read(topic, 0, 20, 5_000)], max_bytes=5_000) for _ in range(40)]
         results = [result for [result] in await asyncio.gather(*reads)]
@@ -168,9 +144,7 @@ async def test_a_deleted_record_is_not_the_newest_one(engine: Engine) -> None:
 
 
 async def test_answers_for_apps_are_not_sent_to_replicas(engine: Engine, valkey: Any) -> None:
-    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
-    await put(engine, topic, 200)
-    await copy(engine, topic)
+    topic = await copied_topic(engine, 200)
     with Server("--replicaof", f"127.0.0.1 {valkey.port}") as replica:
         await until(lambda: b"master_link_status:up" in replica.command("INFO", "replication"))
 

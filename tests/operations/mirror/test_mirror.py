@@ -131,6 +131,11 @@ async def ends(engine: Engine, topic: str) -> list[int]:
     return [-1 if isinstance(each, KafkaError) else each.high_watermark for each in bounds]
 
 
+async def offsets_of(engine: Engine, group: str) -> list[int]:
+    """The committed offsets of a group."""
+    return [each.offset for each in (await engine.offsets.fetch(group)).values()]
+
+
 # --- a whole move ---------------------------------------------------------------------------------------------
 
 
@@ -276,15 +281,10 @@ async def test_offsets_are_copied_until_a_consumer_joins_here(
         for group in ("billing", "flink"):
             await there.offsets.commit(group, [Commit("orders", 0, 90)])
         await there.offsets.commit("mails", [Commit("orders", 0, 1_000)])  # Kafka's clients may do that
-
-        async def other() -> bool:
-            return bool(await here.offsets.fetch("mails"))
-
-        await until(other)
+        await until(lambda: here.offsets.fetch("mails"))
         assert await committed(21)
-        assert [each.offset for each in (await here.offsets.fetch("flink")).values()] == [50]
-        [mails] = (await here.offsets.fetch("mails")).values()
-        assert mails.offset == 100
+        assert await offsets_of(here, "flink") == [50]
+        assert await offsets_of(here, "mails") == [100]
 
 
 async def test_a_mirror_waits_for_kafka_and_for_redis(
@@ -329,7 +329,7 @@ def start(words: list[str]) -> subprocess.Popen[bytes]:
 # --- failures -------------------------------------------------------------------------------------------------
 
 
-async def test_records_that_redis_has_lost_are_copied_again(
+async def test_records_and_offsets_that_redis_has_lost_are_copied_again(
     running_kafka: Kafka, there: Engine, here: Engine, valkey: Server
 ) -> None:
     orders = await there.topics.create("orders", 1)
@@ -342,6 +342,13 @@ async def test_records_that_redis_has_lost_are_copied_again(
         for key, value in stored.items():
             valkey.command("RESTORE", key, 0, value, "REPLACE")
         await until(lambda: reaches(here, "orders", [20]))  # without a new record in Kafka
+
+        await there.offsets.commit("billing", [Commit("orders", 0, 7)])
+        await until(lambda: here.offsets.fetch("billing"))
+        valkey.command("DEL", *valkey.command("KEYS", "*billing*"))
+        assert await offsets_of(here, "billing") == []
+        await until(lambda: here.offsets.fetch("billing"))
+        assert await offsets_of(here, "billing") == [7]
 
 
 async def test_nothing_is_skipped_after_an_error(
@@ -445,22 +452,6 @@ async def test_changed_configs_are_copied_also_after_a_restart(
     assert configs == {"retention.ms": "2000000", "compression.type": "lz4"}
 
 
-async def test_offsets_that_redis_has_lost_are_copied_again(
-    running_kafka: Kafka, there: Engine, here: Engine, valkey: Server
-) -> None:
-    await put(there, await there.topics.create("orders", 1), count=10)
-    await there.offsets.commit("billing", [Commit("orders", 0, 7)])
-
-    async def copied() -> bool:
-        return [each.offset for each in (await here.offsets.fetch("billing")).values()] == [7]
-
-    async with following(here, running_kafka):
-        await until(copied)
-        valkey.command("DEL", *valkey.command("KEYS", "*billing*"))
-        assert not await copied()
-        await until(copied)
-
-
 async def test_groups_of_a_finished_topic_can_stay_in_kafka(
     running_kafka: Kafka, there: Engine, here: Engine, valkey: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -486,7 +477,7 @@ async def test_groups_of_a_finished_topic_can_stay_in_kafka(
     async with following(here, running_kafka):
         await until(lambda: "the last 5 of orders:1" in caplog.text)
         await until_called(Mirror, "refresh")
-    assert [each.offset for each in (await here.offsets.fetch("billing")).values()] == [7]
+    assert await offsets_of(here, "billing") == [7]
     assert "delete" not in caplog.text
 
 
@@ -555,7 +546,7 @@ async def test_offsets_of_a_topic_that_was_just_deleted_are_not_copied(here: Eng
     ends = {TopicPartition("orders", 0): 9, TopicPartition("gone", 0): 9}
     [error] = await GroupCopy(here).store(known, ends)
     assert "gone was deleted" in error.message
-    assert [each.offset for each in (await here.offsets.fetch("orders")).values()] == [3]
+    assert await offsets_of(here, "orders") == [3]
     assert not await here.offsets.fetch("gone")
 
 
@@ -586,7 +577,7 @@ async def test_offsets_of_a_finished_topic_lead_to_no_local_records(
     await there.offsets.commit("billing", [Commit("orders", 0, 12)])
     async with following(here, running_kafka):
         await until(lambda: here.offsets.fetch("billing"))
-    assert [each.offset for each in (await here.offsets.fetch("billing")).values()] == [10]
+    assert await offsets_of(here, "billing") == [10]
 
 
 async def test_topics_can_have_more_partitions_on_either_side(
