@@ -19,6 +19,13 @@ from tests.support.servers import Server
 from tests.support.tokens import Issuer
 from tests.support.worker_process import WorkerProcess
 
+QUICK = {
+    "group_consumer_heartbeat_interval_ms": "500",
+    "group_consumer_session_timeout_ms": "3000",
+    "group_min_session_timeout_ms": "1000",
+}
+"""Members send two heartbeats a second and time out after three seconds."""
+
 
 @dataclass(frozen=True)
 class Cluster:
@@ -67,6 +74,13 @@ def each_storage(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
 def group_cluster(each_storage: str) -> Iterator[Cluster]:
     """Two workers that allow short session timeouts."""
     with two_workers(each_storage, group_min_session_timeout_ms="1000") as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def consumer_cluster() -> Iterator[Cluster]:
+    """Two workers with one Valkey, and the settings in QUICK."""
+    with Server() as storage, two_workers(storage.unix_url, **QUICK) as cluster:
         yield cluster
 
 

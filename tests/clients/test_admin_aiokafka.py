@@ -61,13 +61,9 @@ async def test_the_cluster_is_described(cluster: Cluster, admin: AIOKafkaAdminCl
 
 async def test_records_are_deleted(cluster: Cluster, admin: AIOKafkaAdminClient, topic: str) -> None:
     await admin.create_topics([NewTopic(topic, 1, 1)])
-    producer = AIOKafkaProducer(bootstrap_servers=cluster.bootstrap)
-    await producer.start()
-    try:
+    async with AIOKafkaProducer(bootstrap_servers=cluster.bootstrap) as producer:
         for _ in range(5):
             await producer.send_and_wait(topic, b"x", partition=0)
-    finally:
-        await producer.stop()
     zero = TopicPartition(topic, 0)
 
     async def are_deleted() -> bool:

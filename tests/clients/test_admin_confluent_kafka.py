@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import pytest
@@ -24,6 +23,7 @@ from confluent_kafka.admin import (
 )
 
 from tests.clients.conftest import Cluster
+from tests.support.servers import wait_until
 
 WAIT_S = 20
 
@@ -44,20 +44,16 @@ def error_code(futures: dict[Any, Any]) -> int:
     return int(error.value.args[0].code())
 
 
-def has_partitions(admin: AdminClient, topic: str, count: int) -> bool:
+def wait_for_partitions(admin: AdminClient, topic: str, count: int) -> None:
     """Each worker returns metadata from its cache, which is updated milliseconds after a change."""
-    for _ in range(250):
-        if len(admin.list_topics(topic, timeout=WAIT_S).topics[topic].partitions) == count:
-            return True
-        time.sleep(0.02)
-    return False
+    wait_until(lambda: len(admin.list_topics(topic, timeout=WAIT_S).topics[topic].partitions) == count, 5)
 
 
 def test_a_topic_is_created_gets_more_partitions_and_is_deleted(admin: AdminClient, topic: str) -> None:
     outcome(admin.create_topics([NewTopic(topic, 2, 3)]))
     assert error_code(admin.create_topics([NewTopic(topic, 2, 1)])) == KafkaError.TOPIC_ALREADY_EXISTS
     outcome(admin.create_partitions([NewPartitions(topic, 4)]))
-    assert has_partitions(admin, topic, 4)
+    wait_for_partitions(admin, topic, 4)
     assert error_code(admin.create_partitions([NewPartitions(topic, 4)])) == KafkaError.INVALID_PARTITIONS
     outcome(admin.delete_topics([topic]))
     assert error_code(admin.delete_topics([topic])) == KafkaError.UNKNOWN_TOPIC_OR_PART
@@ -76,7 +72,7 @@ def test_an_invalid_topic_returns_an_error(admin: AdminClient, topic: str) -> No
 def test_a_manual_assignment_is_accepted(admin: AdminClient, topic: str) -> None:
     nodes = sorted(admin.list_topics(timeout=WAIT_S).brokers)
     outcome(admin.create_topics([NewTopic(topic, 3, replica_assignment=[nodes, nodes, nodes])]))
-    assert has_partitions(admin, topic, 3)
+    wait_for_partitions(admin, topic, 3)
 
 
 def test_single_configs_are_changed(admin: AdminClient, topic: str) -> None:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
+from kafka import KafkaAdminClient, TopicPartition
 from kafka.admin import ConfigResource, ConfigResourceType
 from kafka.errors import InvalidPartitionsError, TopicAlreadyExistsError, UnknownTopicOrPartitionError
 
 from tests.clients.conftest import Cluster
+from tests.clients.test_kafka_python import producing
 from tests.support.servers import wait_until
 
 
@@ -18,15 +19,6 @@ def admin(cluster: Cluster) -> Iterator[KafkaAdminClient]:
     client = KafkaAdminClient(bootstrap_servers=cluster.bootstrap.split(","))
     yield client
     client.close()
-
-
-def produce(cluster: Cluster, topic: str, records: int) -> None:
-    producer = KafkaProducer(bootstrap_servers=cluster.bootstrap.split(","))
-    try:
-        for _ in range(records):
-            producer.send(topic, b"x" * 100, partition=0).get(10)
-    finally:
-        producer.close(timeout=5)
 
 
 def test_a_topic_is_created_gets_more_partitions_and_is_deleted(admin: KafkaAdminClient, topic: str) -> None:
@@ -82,7 +74,9 @@ def test_broker_configs_are_changed_through_a_node(admin: KafkaAdminClient) -> N
 
 def test_records_are_deleted_and_the_size_changes(cluster: Cluster, admin: KafkaAdminClient, topic: str) -> None:
     admin.create_topics({topic: {"num_partitions": 1}})
-    produce(cluster, topic, 10)
+    with producing(cluster) as producer:
+        for _ in range(10):
+            producer.send(topic, b"x" * 100, partition=0).get(10)
     zero = TopicPartition(topic, 0)
 
     def size() -> int:

@@ -14,51 +14,20 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from tests.clients.conftest import Cluster
 
 
-@asynccontextmanager
-async def producing(cluster: Cluster, **config: Any) -> AsyncIterator[AIOKafkaProducer]:
-    producer = AIOKafkaProducer(bootstrap_servers=cluster.bootstrap, max_request_size=2_000_000, **config)
-    await producer.start()
-    try:
-        yield producer
-    finally:
-        await producer.stop()
+def producing(cluster: Cluster, **config: Any) -> AIOKafkaProducer:
+    return AIOKafkaProducer(bootstrap_servers=cluster.bootstrap, max_request_size=2_000_000, **config)
 
 
 @asynccontextmanager
 async def consuming(cluster: Cluster, *wanted: TopicPartition, **config: Any) -> AsyncIterator[AIOKafkaConsumer]:
     """Return a consumer without a group."""
-    consumer = AIOKafkaConsumer(bootstrap_servers=cluster.bootstrap, enable_auto_commit=False, **config)
-    await consumer.start()
-    try:
+    async with AIOKafkaConsumer(bootstrap_servers=cluster.bootstrap, enable_auto_commit=False, **config) as consumer:
         consumer.assign(list(wanted))
         yield consumer
-    finally:
-        await consumer.stop()
 
 
 async def take(consumer: AIOKafkaConsumer, count: int) -> list[Any]:
     return [await asyncio.wait_for(consumer.getone(), 20) for _ in range(count)]
-
-
-@pytest.mark.parametrize("codec", [None, "gzip", "snappy", "lz4", "zstd"])
-async def test_keys_headers_null_values_and_large_records_are_read_back_with_every_codec(
-    cluster: Cluster, topic: str, codec: str | None
-) -> None:
-    sent = [
-        (b"k", b"v" * 500, [("a", b"1"), ("b", b"")]),
-        (None, b"no key", []),
-        (b"tombstone", None, []),
-        (b"large", bytes(range(256)) * 3600, []),
-    ]
-    async with producing(cluster, compression_type=codec) as producer:
-        for key, value, headers in sent:
-            await producer.send_and_wait(topic, value, key=key, headers=headers, partition=1)
-    partition = TopicPartition(topic, 1)
-    async with consuming(cluster, partition) as consumer:
-        await consumer.seek_to_beginning(partition)
-        received = await take(consumer, len(sent))
-    assert [(one.key, one.value, list(one.headers)) for one in received] == sent
-    assert [one.offset for one in received] == list(range(len(sent)))
 
 
 @pytest.mark.parametrize("idempotent", [False, True])

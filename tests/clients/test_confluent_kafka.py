@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -88,10 +87,11 @@ def test_keys_headers_null_values_and_large_records_are_read_back_with_every_cod
         {"key": b"large", "value": bytes(range(256)) * 3600},
     ]  # fmt: skip
     send(producer_of(cluster, **{"compression.type": codec}), topic, [{**one, "partition": 0} for one in sent])
-    received = read_to_end(cluster, TopicPartition(topic, 0, OFFSET_BEGINNING))
+    received = read_to_end(cluster, *all_partitions(topic))  # the others are empty
     assert [(one.key(), one.value()) for one in received] == [(one["key"], one["value"]) for one in sent]
     assert received[0].headers() == sent[0]["headers"]
     assert received[0].timestamp()[1] == TIME_MS
+    assert received[0].leader_epoch() > 0
     assert [one.offset() for one in received] == list(range(len(sent)))
 
 
@@ -120,19 +120,8 @@ def test_both_workers_lead_partitions_and_return_each_other(cluster: Cluster, to
         assert {broker.port for broker in metadata.brokers.values()} == set(cluster.ports)
         leaders.append({index: part.leader for index, part in metadata.topics[topic].partitions.items()})
     assert leaders[0] == leaders[1]
+    assert len(leaders[0]) == PARTITIONS, "the default for a topic that a producer creates"
     assert set(leaders[0].values()) <= set(metadata.brokers)
-
-
-def test_an_auto_created_topic_has_the_default_number_of_partitions(cluster: Cluster, topic: str) -> None:
-    [message] = send(producer_of(cluster), topic, [{"value": b"v"}])
-    assert message.offset() == 0
-    metadata = AdminClient({"bootstrap.servers": cluster.bootstrap}).list_topics(topic, timeout=10)
-    assert len(metadata.topics[topic].partitions) == PARTITIONS
-
-
-def test_an_empty_topic_has_no_records(cluster: Cluster, topic: str) -> None:
-    send(producer_of(cluster), topic, [{"value": b"v", "partition": 0}])
-    assert read_to_end(cluster, *all_partitions(topic)[1:]) == []
 
 
 def test_seek_by_time_finds_the_record_and_the_end(cluster: Cluster, topic: str) -> None:
@@ -201,23 +190,3 @@ def test_records_with_acks_0_are_appended(cluster: Cluster, topic: str) -> None:
     while len(received) < 100 and time.monotonic() < deadline:
         received = read_to_end(cluster, TopicPartition(topic, 0, OFFSET_BEGINNING))
     assert [int(one.value()) for one in received] == list(range(100))
-
-
-def test_librdkafka_reads_the_leader_epoch_of_records(cluster: Cluster, topic: str) -> None:
-    send(producer_of(cluster), topic, [{"value": b"v", "partition": 0}])
-    [message] = read_to_end(cluster, TopicPartition(topic, 0, OFFSET_BEGINNING))
-    assert message.leader_epoch() is not None
-    assert message.leader_epoch() > 0
-
-
-def test_no_request_times_out(cluster: Cluster, topic: str) -> None:
-    seen: list[dict[str, Any]] = []
-    producer = producer_of(
-        cluster, **{"statistics.interval.ms": 200, "stats_cb": lambda text: seen.append(json.loads(text))}
-    )
-    send(producer, topic, [{"value": b"v"} for _ in range(100)])
-    deadline = time.monotonic() + 5
-    while not seen and time.monotonic() < deadline:
-        producer.poll(0.1)
-    assert seen
-    assert sum(broker["req_timeouts"] for broker in seen[-1]["brokers"].values()) == 0

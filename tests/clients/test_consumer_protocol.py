@@ -3,33 +3,18 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
 
 import pytest
 
-from tests.clients.conftest import Cluster, two_workers
+from tests.clients.conftest import QUICK, Cluster, two_workers
 from tests.clients.groups import a_scene, members_come_and_go
 from tests.support.clusters import Cluster as Nodes
 from tests.support.command import command
-from tests.support.servers import Server
 
 HEARTBEAT_S = 0.5
 SETTLE_S = 0.5
 BUSY_S = 1.0
 """The time that a rebalance may take with two workers, a load and three members on two cores."""
-QUICK = {
-    "group_consumer_heartbeat_interval_ms": "500",
-    "group_consumer_session_timeout_ms": "3000",
-    "group_min_session_timeout_ms": "1000",
-}
-"""Members send two heartbeats a second and time out after three seconds."""
-
-
-@pytest.fixture(scope="module")
-def consumer_cluster() -> Iterator[Cluster]:
-    """Two such workers with one Valkey."""
-    with Server() as storage, two_workers(storage.unix_url, **QUICK) as cluster:
-        yield cluster
 
 
 def test_members_join_leave_are_killed_and_return(consumer_cluster: Cluster, topic: str) -> None:

@@ -15,10 +15,12 @@ from kafka import TopicPartition as PythonPartition
 from tests.clients import test_aiokafka, test_confluent_kafka, test_kafka_python, test_kcat
 from tests.clients.conftest import Cluster, two_workers
 
-Pair = tuple[bytes, bytes | None]
-Found = Sequence[tuple[int, bytes, bytes | None]]
+Pair = tuple[bytes | None, bytes | None]
+Found = Sequence[tuple[int, int, bytes | None, bytes | None, list[tuple[str, bytes]]]]
+"""The partition, offset, key, value and headers of records."""
 PARTITIONS = range(4)
-PAIRS: list[Pair] = [(b"k", b"v"), (b"gone", None), (b"large", b"x" * 900_000), (b"last", b"w")]
+PAIRS: list[Pair] = [(b"k", b"v"), (b"gone", None), (b"large", b"x" * 900_000), (None, b"no key")]
+HEADERS = [("a", b"1"), ("b", b"")]
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +32,7 @@ def cluster(each_storage: str) -> Iterator[Cluster]:
 
 def confluent_writes(cluster: Cluster, topic: str, partition: int, codec: str) -> None:
     producer = test_confluent_kafka.producer_of(cluster, **{"acks": "all", "compression.type": codec})
-    messages = [{"key": key, "value": value, "partition": partition} for key, value in PAIRS]
+    messages = [{"key": key, "value": value, "headers": HEADERS, "partition": partition} for key, value in PAIRS]
     test_confluent_kafka.send(producer, topic, messages)
 
 
@@ -39,7 +41,7 @@ def aiokafka_writes(cluster: Cluster, topic: str, partition: int, codec: str) ->
         compression = None if codec == "none" else codec
         async with test_aiokafka.producing(cluster, acks="all", compression_type=compression) as producer:
             for key, value in PAIRS:
-                await producer.send_and_wait(topic, value, key=key, partition=partition)
+                await producer.send_and_wait(topic, value, key=key, headers=HEADERS, partition=partition)
 
     anyio.run(write)
 
@@ -47,20 +49,20 @@ def aiokafka_writes(cluster: Cluster, topic: str, partition: int, codec: str) ->
 def kafka_python_writes(cluster: Cluster, topic: str, partition: int, codec: str) -> None:
     compression = None if codec == "none" else codec
     with test_kafka_python.producing(cluster, acks="all", compression_type=compression) as producer:
-        for future in [producer.send(topic, value, key=key, partition=partition) for key, value in PAIRS]:
+        for future in [producer.send(topic, value, key, HEADERS, partition) for key, value in PAIRS]:
             future.get(20)
 
 
 def kcat_writes(cluster: Cluster, topic: str, partition: int, codec: str) -> None:
-    lines = b"".join(key + b":" + (value or b"") + b"\n" for key, value in PAIRS)
+    lines = b"".join((key or b"") + b":" + (value or b"") + b"\n" for key, value in PAIRS)
     words = ("-P", "-t", topic, "-p", str(partition), "-z", codec, "-K", ":", "-Z", "-X", "acks=all")
-    test_kcat.kcat(cluster, *words, stdin=lines)
+    test_kcat.kcat(cluster, *words, "-H", "a=1", "-H", "b=", stdin=lines)
 
 
 def confluent_reads(cluster: Cluster, topic: str) -> Found:
     wanted = [ConfluentPartition(topic, number, OFFSET_BEGINNING) for number in PARTITIONS]
     received = test_confluent_kafka.read_to_end(cluster, *wanted, **{"check.crcs": True})
-    return [(one.partition(), one.key(), one.value()) for one in received]
+    return [(one.partition(), one.offset(), one.key(), one.value(), one.headers()) for one in received]
 
 
 def aiokafka_reads(cluster: Cluster, topic: str) -> Found:
@@ -70,7 +72,7 @@ def aiokafka_reads(cluster: Cluster, topic: str) -> Found:
             await consumer.seek_to_beginning(*wanted)
             ends = await consumer.end_offsets(wanted)
             received = await test_aiokafka.take(consumer, sum(ends.values()))
-            return [(one.partition, one.key, one.value) for one in received]
+            return [(one.partition, one.offset, one.key, one.value, list(one.headers)) for one in received]
 
     return anyio.run(read)
 
@@ -80,7 +82,7 @@ def kafka_python_reads(cluster: Cluster, topic: str) -> Found:
     with test_kafka_python.consuming(cluster, *wanted) as consumer:
         consumer.seek_to_beginning(*wanted)
         received = test_kafka_python.take(consumer, sum(consumer.end_offsets(wanted).values()))
-        return [(one.partition, one.key, one.value) for one in received]
+        return [(one.partition, one.offset, one.key, one.value, list(one.headers)) for one in received]
 
 
 def kcat_reads(cluster: Cluster, topic: str) -> Found:
@@ -88,8 +90,9 @@ def kcat_reads(cluster: Cluster, topic: str) -> Found:
     found = []
     for line in test_kcat.kcat(cluster, *words).splitlines():
         one = json.loads(line)
-        value = one["payload"]
-        found.append((one["partition"], one["key"].encode(), None if value is None else value.encode()))
+        key, value = (None if text is None else text.encode() for text in (one["key"], one["payload"]))
+        headers = list(zip(one["headers"][::2], map(str.encode, one["headers"][1::2]), strict=True))
+        found.append((one["partition"], one["offset"], key, value, headers))
     return found
 
 
@@ -120,5 +123,6 @@ def test_every_client_reads_the_records_of_every_client(cluster: Cluster, topic:
     for read in READERS:
         found = read(cluster, topic)
         for partition, write in enumerate(WRITERS):
-            pairs = [(key, value) for number, key, value in found if number == partition]
-            assert pairs == PAIRS, f"{read.__name__} does not find what {write.__name__}"
+            written = [(partition, offset, key, value, HEADERS) for offset, (key, value) in enumerate(PAIRS)]
+            records = [record for record in found if record[0] == partition]
+            assert records == written, f"{read.__name__} does not find what {write.__name__}"

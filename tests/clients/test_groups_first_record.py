@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import closing
 
 import pytest
 from aiokafka import AIOKafkaConsumer
@@ -20,28 +21,21 @@ FIRST_RECORD_S = 1.0
 def by_confluent_kafka(bootstrap: str, topic: str, group: str) -> float:
     config = {"bootstrap.servers": bootstrap, "group.id": group, "auto.offset.reset": "earliest"}
     began = time.monotonic()
-    consumer = Consumer(config)
-    try:
+    with closing(Consumer(config)) as consumer:
         consumer.subscribe([topic])
         message = consumer.poll(20)
-        took_s = time.monotonic() - began
         assert message is not None
         assert message.value() == b"first"
-    finally:
-        consumer.close()
-    return took_s
+        return time.monotonic() - began
 
 
 def by_aiokafka(bootstrap: str, topic: str, group: str) -> float:
     async def first() -> float:
         began = time.monotonic()
         consumer = AIOKafkaConsumer(topic, bootstrap_servers=bootstrap, group_id=group, auto_offset_reset="earliest")
-        await consumer.start()
-        try:
+        async with consumer:
             assert (await asyncio.wait_for(consumer.getone(), 20)).value == b"first"
             return time.monotonic() - began
-        finally:
-            await consumer.stop()
 
     return asyncio.run(first())
 
@@ -52,11 +46,9 @@ def by_kafka_python(bootstrap: str, topic: str, group: str) -> float:
         topic, bootstrap_servers=bootstrap.split(","), group_id=group, auto_offset_reset="earliest",
         consumer_timeout_ms=20_000,
     )  # fmt: skip
-    try:
+    with closing(consumer):
         assert next(consumer).value == b"first"
         return time.monotonic() - began
-    finally:
-        consumer.close()
 
 
 @pytest.mark.parametrize("client", [by_confluent_kafka, by_aiokafka, by_kafka_python])

@@ -12,7 +12,7 @@ import random
 import resource
 import struct
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any, cast
 
@@ -26,7 +26,7 @@ from redbroker.broker.dispatch import read_request
 from redbroker.broker.server import Server
 from redbroker.broker.session import CloseConnection
 from redbroker.wire import schema
-from tests.support.raw import API_VERSIONS, ECHO_KEY, LARGE_KEY, Stage, connected, framed, request, serving_raw
+from tests.support.raw import API_VERSIONS, ECHO_KEY, Stage, connected, framed, request, serving_raw
 from tests.support.waiting import until
 from tests.wire.samples import object_of
 
@@ -56,6 +56,15 @@ async def serves_others(server: Server) -> None:
     async with connected(server) as client:
         client.send(API_VERSIONS)
         assert (await client.response(2))[0] == 99
+
+
+@contextlib.asynccontextmanager
+async def crowd(server: Server, count: int, sent: bytes) -> AsyncIterator[None]:
+    """Connect many clients. Each sends these bytes, and remains connected during the block."""
+    async with contextlib.AsyncExitStack() as stack:
+        for client in [await stack.enter_async_context(connected(server)) for _ in range(count)]:
+            client.send(sent)
+        yield
 
 
 def sound_requests() -> Iterator[tuple[Api, int, bytes]]:
@@ -178,26 +187,20 @@ async def test_fuzzed_streams_never_stop_the_worker(stage: Stage) -> None:
 async def test_hundreds_of_large_announced_frames_need_little_memory(stage: Stage) -> None:
     async with serving_raw(stage) as server:
         before = resident_bytes()
-        clients = [connected(server) for _ in range(300)]
-        opened = [await client.__aenter__() for client in clients]
-        for client in opened:
-            client.send(struct.pack(">i", 100_000_000) + b"x" * 100)
-        await until(lambda: server.budget.held_bytes == 300 * FIRST_BYTES)
-        assert resident_bytes() - before < 20_000_000
-        await serves_others(server)
-        for closing in clients:
-            await closing.__aexit__(None, None, None)
+        async with crowd(server, 300, struct.pack(">i", 100_000_000) + b"x" * 100):
+            await until(lambda: server.budget.held_bytes == 300 * FIRST_BYTES)
+            assert resident_bytes() - before < 20_000_000
+            await serves_others(server)
         await until(lambda: not server.connections and server.budget.held_bytes == 0)
 
 
 async def test_the_memory_of_many_incomplete_frames_is_limited(stage: Stage) -> None:
     """Twenty clients send half of a large frame and stop. Other clients wait at most until these time out."""
     bound = 8_000_000
-    async with serving_raw(stage, frame_bytes_in_flight_max=bound, stalled_connection_ms=300) as server:
-        clients = [connected(server) for _ in range(20)]
-        opened = [await client.__aenter__() for client in clients]
-        for client in opened:
-            client.send(struct.pack(">i", 4_000_000) + bytes(2_000_000))
+    async with (
+        serving_raw(stage, frame_bytes_in_flight_max=bound, stalled_connection_ms=300) as server,
+        crowd(server, 20, struct.pack(">i", 4_000_000) + bytes(2_000_000)),
+    ):
         held_max = 0
         for _ in range(100):
             await asyncio.sleep(0.03)
@@ -207,8 +210,6 @@ async def test_the_memory_of_many_incomplete_frames_is_limited(stage: Stage) -> 
         assert bound * 3 // 4 < held_max < bound + 4_000_000 + 20 * 262_144
         await serves_others(server)
         await until(lambda: server.budget.held_bytes == 0)
-        for closing in clients:
-            await closing.__aexit__(None, None, None)
 
 
 async def test_a_client_that_sends_slowly_does_not_block_others_for_long(stage: Stage) -> None:
@@ -232,48 +233,12 @@ async def trickling(client: Any) -> None:
         await asyncio.sleep(0.02)
 
 
-async def test_slow_clients_do_not_slow_the_others(stage: Stage) -> None:
-    async with serving_raw(stage) as server:
-        clients = [connected(server) for _ in range(50)]
-        opened = [await client.__aenter__() for client in clients]
-        tasks = [asyncio.create_task(trickling(client)) for client in opened]
-        for _ in range(5):
-            await serves_others(server)
-        for task in tasks:
-            task.cancel()
-        for closing in clients:
-            await closing.__aexit__(None, None, None)
-
-
-async def test_a_client_that_never_reads_is_disconnected(stage: Stage) -> None:
-    """Send requests without reading responses. The worker stops reading, and the connection times out."""
-    async with (
-        serving_raw(stage, stalled_connection_ms=500) as server,
-        connected(server, receive_bytes=4_096) as client,
-    ):
-        before = resident_bytes()
-        data = request(LARGE_KEY, 500_000) * 1_000
-        for _ in range(20):
-            client.send(data)
-            await asyncio.sleep(0.01)
-        await serves_others(server)
-        assert resident_bytes() - before < 60_000_000
-        await until(lambda: not server.connections)
-        assert len(stage.started) < 50
-        await until(lambda: server.budget.held_bytes == 0)
-
-
 async def test_thousands_of_connections_are_opened_and_closed(stage: Stage) -> None:
     async with serving_raw(stage, connections_max=200) as server:
         for _ in range(4):
-            clients = [connected(server) for _ in range(300)]
-            opened = [await client.__aenter__() for client in clients]
-            for client in opened:
-                client.send(request(ECHO_KEY, 1))
-            await until(lambda: server.metrics.connections_refused >= 100)
-            assert len(server.connections) <= 200
-            for closing in clients:
-                await closing.__aexit__(None, None, None)
+            async with crowd(server, 300, request(ECHO_KEY, 1)):
+                await until(lambda: server.metrics.connections_refused >= 100)
+                assert len(server.connections) <= 200
             await until(lambda: not server.connections)
         await serves_others(server)
         assert server.metrics.connections_refused >= 400

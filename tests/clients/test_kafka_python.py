@@ -44,27 +44,6 @@ def take(consumer: KafkaConsumer, count: int) -> list[Any]:
     return received
 
 
-@pytest.mark.parametrize("codec", [None, "gzip", "snappy", "lz4", "zstd"])
-def test_keys_headers_null_values_and_large_records_are_read_back_with_every_codec(
-    cluster: Cluster, topic: str, codec: str | None
-) -> None:
-    sent = [
-        (b"k", b"v" * 500, [("a", b"1"), ("b", b"")]),
-        (None, b"no key", []),
-        (b"tombstone", None, []),
-        (b"large", bytes(range(256)) * 3600, []),
-    ]
-    with producing(cluster, compression_type=codec) as producer:
-        for key, value, headers in sent:
-            producer.send(topic, value, key=key, headers=headers, partition=1).get(20)
-    partition = TopicPartition(topic, 1)
-    with consuming(cluster, partition) as consumer:
-        consumer.seek_to_beginning(partition)
-        received = take(consumer, len(sent))
-    assert [(one.key, one.value, list(one.headers)) for one in received] == sent
-    assert [one.offset for one in received] == list(range(len(sent)))
-
-
 @pytest.mark.parametrize("idempotent", [False, True])
 def test_many_records_are_read_once_and_in_order_with_fetch_sessions(
     cluster: Cluster, topic: str, idempotent: bool

@@ -22,25 +22,6 @@ def kcat(cluster: Cluster, *words: str, stdin: bytes = b"") -> bytes:
     return done.stdout
 
 
-@pytest.mark.parametrize("codec", ["none", "gzip", "snappy", "lz4", "zstd"])
-def test_lines_are_read_back_with_every_codec(cluster: Cluster, topic: str, codec: str) -> None:
-    lines = b"".join(b"key%d:value%d\n" % (number, number) for number in range(500))
-    kcat(cluster, "-P", "-t", topic, "-p", "0", "-K", ":", "-z", codec, stdin=lines)
-    assert kcat(cluster, "-C", "-t", topic, "-p", "0", "-K", ":", "-o", "beginning", "-e", "-q") == lines
-
-
-def test_headers_null_values_and_large_records_are_read_back(cluster: Cluster, topic: str) -> None:
-    kcat(cluster, "-P", "-t", topic, "-p", "0", "-K", ":", "-Z", "-H", "a=1", "-H", "b=2", stdin=b"gone:\n")
-    large = b"x" * 900_000
-    kcat(cluster, "-P", "-t", topic, "-p", "0", stdin=large)
-    output = [
-        json.loads(line)
-        for line in kcat(cluster, "-C", "-t", topic, "-p", "0", "-o", "beginning", "-e", "-q", "-J").splitlines()
-    ]
-    assert (output[0]["key"], output[0]["payload"], output[0]["headers"]) == ("gone", None, ["a", "1", "b", "2"])
-    assert output[1]["payload"].encode() == large
-
-
 def test_metadata_lists_both_workers_and_the_partitions(cluster: Cluster, topic: str) -> None:
     kcat(cluster, "-P", "-t", topic, stdin=b"v\n")
     output = json.loads(kcat(cluster, "-L", "-J", "-t", topic))

@@ -6,10 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.clients.conftest import Cluster, two_workers
+from tests.clients.conftest import Cluster
 from tests.clients.groups import a_scene, members_come_and_go
-from tests.clients.test_consumer_protocol import QUICK
-from tests.support.servers import Server
 from tests.system.test_coordinator import impatient_workers
 
 pytestmark = pytest.mark.system
@@ -27,12 +25,10 @@ def test_sdk_members_join_leave_are_killed_and_return(group_cluster: Cluster, to
 
 
 @pytest.mark.parametrize("protocol", [also_long(CLASSIC), CONSUMER])
-def test_sdk_and_confluent_kafka_members_share_a_group_and_survive_kills(topic: str, protocol: str) -> None:
-    with (
-        Server() as storage,
-        two_workers(storage.unix_url, **QUICK) as workers,
-        a_scene(workers, "confluent-kafka", topic, protocol=protocol, session_timeout_ms=6_000) as scene,
-    ):
+def test_sdk_and_confluent_kafka_members_share_a_group_and_survive_kills(
+    consumer_cluster: Cluster, topic: str, protocol: str
+) -> None:
+    with a_scene(consumer_cluster, "confluent-kafka", topic, protocol=protocol, session_timeout_ms=6_000) as scene:
         theirs = scene.join()
         scene.settled(theirs)
         ours, killed = scene.join(client="sdk"), scene.join(client="sdk")
@@ -47,12 +43,10 @@ def test_sdk_and_confluent_kafka_members_share_a_group_and_survive_kills(topic: 
 
 
 @pytest.mark.parametrize("protocol", [CLASSIC, also_long(CONSUMER)])
-def test_confluent_kafka_members_process_the_records_of_a_killed_app(topic: str, protocol: str) -> None:
-    with (
-        Server() as storage,
-        two_workers(storage.unix_url, **QUICK) as workers,
-        a_scene(workers, "confluent-kafka", topic, protocol=protocol, session_timeout_ms=6_000) as scene,
-    ):
+def test_confluent_kafka_members_process_the_records_of_a_killed_app(
+    consumer_cluster: Cluster, topic: str, protocol: str
+) -> None:
+    with a_scene(consumer_cluster, "confluent-kafka", topic, protocol=protocol, session_timeout_ms=6_000) as scene:
         theirs, app = scene.join(), scene.join(client="sdk-app", handler_s=0.2)  # so slow that many records are open
         scene.settled(theirs, app)
         scene.wait(lambda: len(app.records) > 50, "the app handles records")

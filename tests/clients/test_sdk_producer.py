@@ -6,10 +6,11 @@ import time
 from contextlib import closing
 
 import pytest
-from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import TopicPartition
 
 from redbroker.blocking import Producer
 from tests.clients.conftest import Cluster
+from tests.clients.test_confluent_kafka import consuming
 from tests.support.group_members import Member
 from tests.support.kafkajs import node_modules
 
@@ -29,16 +30,8 @@ def test_a_kafka_client_reads_records_of_the_sdk(cluster: Cluster, topic: str, c
         ]
         producer.flush(30)
         assert [future.result(30).offset for future in sent] == list(range(RECORDS))
-    consumer = Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": topic, "check.crcs": True})
-    try:
-        consumer.assign([TopicPartition(topic, 0, 0)])
-        read = []
-        for _ in range(100):
-            read += consumer.consume(RECORDS - len(read), 1.0)
-            if len(read) == RECORDS:
-                break
-    finally:
-        consumer.close()
+    with consuming(cluster, TopicPartition(topic, 0, 0), **{"check.crcs": True}) as consumer:
+        read = consumer.consume(RECORDS, 60)
     assert [message.error() for message in read] == [None] * RECORDS
     assert [(message.key(), message.value(), message.headers()) for message in read] == wrote
     assert [message.timestamp()[1] for message in read] == [1_000 + n for n in range(RECORDS)]

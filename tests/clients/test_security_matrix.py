@@ -97,7 +97,7 @@ def servers(
         with Server() as storage, secure_workers(storage.unix_url, authority, issuer) as workers:
             yield workers
     else:
-        with ApacheKafka(kafka(), authority, issuer) as server:
+        with ApacheKafka(request.getfixturevalue("jars"), authority, issuer) as server:
             yield server
 
 
@@ -108,14 +108,6 @@ def client(request: pytest.FixtureRequest) -> str:
     if reason := missing(name):
         pytest.skip(reason)
     return name
-
-
-def kafka() -> Path:
-    """Return the folder with Apache Kafka, or skip the test."""
-    jars = apache_kafka.jars()
-    if isinstance(jars, str):
-        pytest.skip(jars)
-    return jars
 
 
 def name_of(servers: SecureServers) -> str:
@@ -224,8 +216,8 @@ TOOLS = {
 }
 
 
-def test_the_tools_of_apache_kafka_print_the_same(tmp_path: Path, issuer: Issuer) -> None:
-    authority, jars = Authority(tmp_path), kafka()
+def test_the_tools_of_apache_kafka_print_the_same(jars: Path, tmp_path: Path, issuer: Issuer) -> None:
+    authority = Authority(tmp_path)
 
     def printed(servers: SecureServers) -> list[tuple[str, int, list[str]]]:
         login = servers.login("sasl_ssl", "SCRAM-SHA-512", "admin")

@@ -22,14 +22,11 @@ ORDERS = TopicPartition("orders", 0)
 
 @pytest.fixture
 def bootstrap(valkey: Server, tmp_path: Path) -> Iterator[str]:
-    worker = WorkerProcess(
+    with WorkerProcess(
         valkey.unix_url, tier_url=f"file://{tmp_path}/bucket", tier_object_bytes="20000", tier_upload_ms="1000",
         retention_check_ms="1000",
-    )  # fmt: skip
-    try:
+    ) as worker:  # fmt: skip
         yield f"127.0.0.1:{worker.wait_ready()}"
-    finally:
-        worker.stop()
 
 
 async def test_records_in_the_bucket_can_be_deleted(valkey: Server, bootstrap: str) -> None:

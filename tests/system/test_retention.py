@@ -9,7 +9,6 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -23,7 +22,7 @@ from redbroker.engine.log.log import Append, Read
 from redbroker.engine.slots import key_slot
 from redbroker.errors import KafkaError
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
-from tests.support.clusters import Cluster, a_cluster
+from tests.support.clusters import Cluster
 from tests.support.servers import Server, wait_until
 from tests.support.worker_process import running_workers
 
@@ -45,12 +44,6 @@ def often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Workers of these tests run retention and compaction continuously."""
     for name, value in OFTEN.items():
         monkeypatch.setenv(name, value)
-
-
-@pytest.fixture(scope="module")
-def redis_cluster() -> Iterator[Cluster]:
-    with a_cluster() as cluster:
-        yield cluster
 
 
 async def put(engine: Engine, topic: Topic, number: int) -> None:
@@ -166,8 +159,8 @@ def serves(cluster: Cluster, slot: int) -> Server | None:
         return None
 
 
-async def test_compaction_survives_a_killed_master(redis_cluster: Cluster) -> None:
-    settings = Settings(storage_url=redis_cluster.url, num_partitions=1, compaction_dirty_bytes_min=0,
+async def test_compaction_survives_a_killed_master(cluster: Cluster) -> None:
+    settings = Settings(storage_url=cluster.url, num_partitions=1, compaction_dirty_bytes_min=0,
                         janitor_lease_ms=300, storage_retry_ms=1_000)  # fmt: skip
     async with Engine.open(settings) as engine:
         topic = await engine.topics.create(
@@ -186,16 +179,16 @@ async def test_compaction_survives_a_killed_master(redis_cluster: Cluster) -> No
         for number in range(BATCHES):
             await put(engine, topic, number)
             if number == BATCHES // 3:
-                victim = redis_cluster.master_of(slot)
-                await asyncio.to_thread(fail_over_to_the_replica, redis_cluster, slot, victim)
+                victim = cluster.master_of(slot)
+                await asyncio.to_thread(fail_over_to_the_replica, cluster, slot, victim)
             if number == 2 * BATCHES // 3:
-                await asyncio.to_thread(redis_cluster.heal)
-                await asyncio.to_thread(redis_cluster.failover, slot)
+                await asyncio.to_thread(cluster.heal)
+                await asyncio.to_thread(cluster.failover, slot)
         stopping = True
         await task
         await engine.janitor.compact_one(partition)
         await settled(engine, topic, BATCHES * PER_BATCH)
-        replica = redis_cluster.replica_of(redis_cluster.master_of(slot))
+        replica = cluster.replica_of(cluster.master_of(slot))
         async with asyncio.timeout(10):
             length = await engine.storage.call(partition.keys.log, "XLEN", partition.keys.log)
             while replica.commands(("READONLY",), ("XLEN", partition.keys.log))[-1] != length:  # noqa: ASYNC110

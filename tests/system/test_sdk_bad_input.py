@@ -211,23 +211,12 @@ class Service:
     def numbers(self, what: str) -> list[int]:
         return [int(line.split()[1]) for line in self.output if line.startswith(what)]
 
-    async def close(self) -> None:
+    async def aclose(self) -> None:
         self.process.kill()
         self.process.wait()
         await self._listening
         assert self.process.stdout is not None
         self.process.stdout.close()
-
-
-@contextlib.asynccontextmanager
-async def services(url: str) -> AsyncIterator[list[Service]]:
-    """A list of services, which are killed at the end."""
-    running: list[Service] = []
-    try:
-        yield running
-    finally:
-        for each in running:
-            await each.close()
 
 
 @pytest.mark.parametrize("how", ["stopped", pytest.param("blocks", marks=pytest.mark.long)])
@@ -245,17 +234,15 @@ async def test_a_suspended_member_does_not_commit_for_partitions_it_lost(
 
     watching = asyncio.create_task(watch())
     try:
-        async with services(valkey.url) as running, Producer(other) as producer:
-            frozen = Service(valkey.url, how)
-            running.append(frozen)
+        async with contextlib.AsyncExitStack() as stack, Producer(other) as producer:
+            frozen = await stack.enter_async_context(contextlib.aclosing(Service(valkey.url, how)))
             await producer.send("work", b"0")
             await until(lambda: frozen.numbers("ended") == [0] and offsets[-1] == 1)
             await producer.send("work", b"1")
             await until(lambda: frozen.numbers("began") == [0, 1])
             if how == "stopped":
                 frozen.process.send_signal(signal.SIGSTOP)
-            heir = Service(valkey.url, "works")
-            running.append(heir)
+            heir = await stack.enter_async_context(contextlib.aclosing(Service(valkey.url, "works")))
             await until(lambda: heir.numbers("ended") == [1])
             for number in (2, 3):
                 await producer.send("work", b"%d" % number)
@@ -266,7 +253,7 @@ async def test_a_suspended_member_does_not_commit_for_partitions_it_lost(
             await until(lambda: any("was removed and lost its partitions" in line for line in frozen.output))
             await producer.send("work", b"4")
             await until(lambda: offsets[-1] == 5)
-            assert sum(each.numbers("ended").count(4) for each in running) == 1
+            assert sum(each.numbers("ended").count(4) for each in (frozen, heir)) == 1
             assert offsets == sorted(offsets), "a commit of what went to another member was taken"
             assert frozen.process.poll() is None, "it lives on as a standby"
     finally:

@@ -7,6 +7,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from contextlib import closing
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
@@ -88,8 +89,14 @@ class Place:
         self.producer = Producer({"bootstrap.servers": worker.address, "acks": 1, "linger.ms": 0}, logger=QUIET)
         self.sent_s: dict[tuple[int, int], float] = {}
 
-    def master(self, topic: str, number: int) -> Server:
-        return self.cluster.master_of(key_slot(f"rb:{{{topic}:{number}}}:state".encode()))
+    def spread(self, topic: str) -> tuple[Server, list[int]]:
+        """Create a topic. Return a master without the list of workers, and the partitions of the other masters."""
+        create_topic(self.worker.address, topic, PARTITIONS, {"min.insync.replicas": "1"})
+        home = self.cluster.master_of(key_slot(b"rb:{meta}:workers"))
+        slots = [key_slot(f"rb:{{{topic}:{number}}}:state".encode()) for number in range(PARTITIONS)]
+        masters = [self.cluster.master_of(slot) for slot in slots]
+        silent = next(master for master in masters if master is not home)
+        return silent, [number for number in range(PARTITIONS) if masters[number] is not silent]
 
     def send(self, topic: str, partitions: list[int], value: int) -> None:
         """Send one record to each partition and wait for the acknowledgements."""
@@ -112,11 +119,7 @@ def place() -> Iterator[Place]:
 @pytest.mark.parametrize("client", [with_librdkafka, with_the_sdk], ids=["librdkafka", "sdk"])
 def test_records_of_other_masters_come_as_ever(place: Place, client: Callable[[Reader], None]) -> None:
     """For a consumer at the end and for a new one. When the master is back, both get all records once and in order."""
-    create_topic(place.worker.address, "spread", PARTITIONS, {"min.insync.replicas": "1"})
-    home = place.cluster.master_of(key_slot(b"rb:{meta}:workers"))
-    masters = [place.master("spread", number) for number in range(PARTITIONS)]
-    silent = next(master for master in masters if master is not home)
-    served = [number for number in range(PARTITIONS) if masters[number] is not silent]
+    silent, served = place.spread("spread")
     where = place.worker.address if client is with_librdkafka else place.cluster.url
     place.send("spread", list(range(PARTITIONS)), 0)
     readers = [Reader(client, "spread", where) for _ in range(2)]
@@ -153,23 +156,16 @@ def test_records_of_other_masters_come_as_ever(place: Place, client: Callable[[R
 
 
 def test_a_worker_and_a_consumer_can_start_while_a_master_hangs(place: Place) -> None:
-    create_topic(place.worker.address, "spread", PARTITIONS, {"min.insync.replicas": "1"})
-    home = place.cluster.master_of(key_slot(b"rb:{meta}:workers"))
-    masters = [place.master("spread", number) for number in range(PARTITIONS)]
-    silent = next(master for master in masters if master is not home)
-    served = [number for number in range(PARTITIONS) if masters[number] is not silent]
+    silent, served = place.spread("spread")
     place.send("spread", served, 0)
     silent.stop()
     try:
         second = Process("worker", "--storage", place.cluster.url, "--port", "0", "--http-port", "0")
         try:
-            reader = Reader(with_the_sdk, "spread", place.cluster.url)
-            reader.may_begin.set()
-            try:
+            with closing(Reader(with_the_sdk, "spread", place.cluster.url)) as reader:
+                reader.may_begin.set()
                 Place(place.cluster, second).send("spread", served, 1)
                 wait_until(lambda: all(reader.values[number] == [0, 1] for number in served), 20, "all that is served")
-            finally:
-                reader.close()
         finally:
             second.stop()
     finally:

@@ -202,6 +202,8 @@ async def test_a_client_that_does_not_read_its_responses_is_disconnected(stage: 
         assert len(stage.started) < 10  # not 500 times 2 MB
         await until(lambda: len(server.connections) == 1)
         assert server.metrics.connections_closed["stalled"] == 1
+        await until(lambda: server.budget.held_bytes == 0)
+        assert len(stage.started) < 50, "the requests that remain are dropped"
 
 
 async def test_a_client_that_reads_slowly_remains_connected(stage: Stage) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import ssl
 import time
 from collections.abc import Callable
 from itertools import count
@@ -24,7 +23,7 @@ from redbroker.broker.server import Server
 from redbroker.config import SettingsError
 from tests.broker.http.calls import port_of, response_to
 from tests.support.certificates import Authority
-from tests.support.raw import serving_raw, trusting
+from tests.support.raw import serving_raw
 
 # ruff: noqa: ASYNC240  the files are small
 
@@ -50,16 +49,10 @@ def users(tmp_path: Path) -> Path:
     return file
 
 
-async def get(
-    server: Server,
-    path: str = "/metrics",
-    authorization: str = "",
-    tls: ssl.SSLContext | None = None,
-    host: str = "foreign.example",
-) -> int:
+async def get(server: Server, path: str = "/metrics", authorization: str = "", host: str = "foreign.example") -> int:
     """Return the status of one HTTP request."""
     headers = [f"Authorization: {authorization}"] if authorization else []
-    return (await response_to(server, path, *headers, host=host, tls=tls))[0]
+    return (await response_to(server, path, *headers, host=host))[0]
 
 
 async def test_every_route_except_the_probes_needs_the_login(users: Path) -> None:
@@ -101,19 +94,6 @@ async def test_every_token_of_the_file_is_valid(tmp_path: Path) -> None:
         assert await get(server, authorization="Bearer four words of text") == 200
         for wrong in ("", "Bearer", f"Bearer {TOKEN}n", f"Bearer {TOKEN[:-1]}", basic("alice", "secret")):
             assert await get(server, authorization=wrong) == 401, wrong
-
-
-async def test_only_certificates_in_the_setting_open_the_metrics(authority: Authority) -> None:
-    settings = {
-        "http_port": 0, "http_tls": True, "http_client_subjects": "CN=prometheus,OU=clients,O=RedBroker",
-        "tls_cert_file": authority.issue("worker", "127.0.0.1").both, "tls_client_ca_file": authority.ca,
-    }  # fmt: skip
-    async with serving_raw(**settings) as server:
-        for name, status in (("prometheus", 200), ("alice", 401), ("", 401)):
-            context = trusting()
-            if name:
-                context.load_cert_chain(authority.issue(name).both)
-            assert await get(server, tls=context) == status, name
 
 
 async def test_beyond_loopback_the_metrics_need_a_login_or_a_setting() -> None:

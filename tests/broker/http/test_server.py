@@ -44,18 +44,7 @@ async def test_a_draining_worker_is_alive_but_not_ready(stage: Stage) -> None:
         await draining
 
 
-async def test_slow_clients_do_not_keep_others_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("redbroker.broker.http.server.CONNECTIONS_MAX", 3)
-    async with serving_raw(http_port=0) as server:
-        slow = [await asyncio.open_connection("127.0.0.1", port_of(server)) for _ in range(5)]
-        assert await response_to(server, "/livez") == (200, b"alive\n")
-        with anyio.fail_after(2):
-            assert [await reader.read() for reader, _ in slow[:2]] == [b"", b""]
-        for _, writer in slow:
-            writer.close()
-
-
-async def test_a_machine_with_many_connections_ends_none_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_clients_make_room_for_new_ones_of_their_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("redbroker.broker.http.server.CONNECTIONS_MAX", 3)
     async with serving_raw(http_port=0) as server:
         port = port_of(server)
@@ -63,9 +52,10 @@ async def test_a_machine_with_many_connections_ends_none_of_others(monkeypatch: 
         clients = [await asyncio.open_connection("127.0.0.1", port, local_addr=(each, 0)) for each in sources]
         with anyio.fail_after(2):
             assert [await reader.read() for reader, _ in clients[1:4]] == [b""] * 3
+        assert await response_to(server, "/livez") == (200, b"alive\n")
         reader, writer = clients[0]
         writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        assert b" 200 " in await reader.readline()
+        assert b" 200 " in await reader.readline(), "the client of another machine remains connected"
         for _, writer in clients:
             writer.close()
 

@@ -123,21 +123,13 @@ async def test_a_disconnected_replica_still_counts_for_acks_all() -> None:
     assert found["redbroker_redis_replicas_counted"][at] == 1
 
 
-async def test_a_group_that_has_read_everything_has_no_lag(valkey: Server) -> None:
-    async with workers(valkey.url, 1) as served:
-        await fill(served[0].engine, "orders", 1, 2, ago_s=100)
-        await commit(served[0].engine, "readers", "orders", 1, 2)
-        found = await scraped(served)
-    at = labels(group="readers", topic="orders", partition=0)
-    assert (found["redbroker_group_lag_records"][at], found["redbroker_group_lag_seconds"][at]) == (0, 0)
-
-
-async def test_a_partition_without_a_commit_has_a_lag(valkey: Server) -> None:
+async def test_a_partition_without_a_commit_has_a_lag_and_one_that_was_read_has_none(valkey: Server) -> None:
     async with workers(valkey.url, 1) as served:
         await fill(served[0].engine, "orders", 2, 3, ago_s=100)
         await commit(served[0].engine, "readers", "orders", 1, 3)
         found = await scraped(served)
-    without = labels(group="readers", topic="orders", partition=1)
+    read, without = (labels(group="readers", topic="orders", partition=number) for number in range(2))
+    assert (found["redbroker_group_lag_records"][read], found["redbroker_group_lag_seconds"][read]) == (0, 0)
     assert found["redbroker_group_lag_records"][without] == 3
     assert 100 <= found["redbroker_group_lag_seconds"][without] < 130
     assert without not in found["redbroker_group_committed_offset"]
