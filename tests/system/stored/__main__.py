@@ -14,7 +14,8 @@ from tests.system.stored.fixture import FIXTURES
 def main(commit: str) -> None:
     """Write `tests/system/stored/fixtures/DATE-COMMIT.tar.xz`."""
     version = released(commit)
-    date = git("show", "--no-patch", "--date=short", "--format=%cd", version.name).stdout.decode().strip()
+    by_minute = "--date=format:%Y-%m-%dT%H%M"  # the names are sorted, and one day can have two releases
+    date = git("show", "--no-patch", by_minute, "--format=%cd", version.name).stdout.decode().strip()
     shutil.copytree(FIXTURES.parent, version.root / "tests" / "system" / "stored", dirs_exist_ok=True)
     archive = FIXTURES.absolute() / f"{date}-{version.name}.tar.xz"
     words = [version.python, "-m", "tests.system.stored.fixture", archive]

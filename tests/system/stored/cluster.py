@@ -196,7 +196,8 @@ def fill_logs(address: str, admin: Any) -> None:
     if HAS_ALL:
         configure(admin, kafka.ResourceType.GROUP, "g", {"consumer.session.timeout.ms": "50000"})
     if find_spec("redbroker.cluster_rules"):
-        configure(admin, kafka.ResourceType.BROKER, "", {"num.partitions": "3", "memory.refuse.share": "0.9"})
+        rules = {"num.partitions": "3", "memory.refuse.share": "0.9"}
+        configure(admin, kafka.ResourceType.BROKER, a_node(admin), rules)
 
 
 def configure(admin: Any, kind: Any, name: str, values: dict[str, str]) -> None:
