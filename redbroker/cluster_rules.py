@@ -161,7 +161,9 @@ class ClusterRules:
         " the same time.",
     )
     offset_metadata_characters_max: int = field(
-        4_096, ge=0, description="Maximum length of the metadata of a committed offset (offset.metadata.max.bytes)."
+        4_096,
+        ge=0,
+        description="Maximum length of the metadata of a committed offset. As a broker config: at least 2048.",
     )
     offsets_retention_minutes: int = field(
         10_080, ge=1, description="Committed offsets of a group are deleted when it has been empty for this long."

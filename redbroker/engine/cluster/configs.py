@@ -152,9 +152,12 @@ class Configs:
         for name, value in changes.items():
             if reason := _wrong_rule(name, value):
                 raise KafkaError(ErrorCode.INVALID_REQUEST, f"{name} = {value!r:.100} is wrong: {reason}.")
-        before = {*self._contradictions(self._ruled_by(self.broker))}
-        for problem in self._contradictions(self._ruled_by(broker)):
-            if problem not in before:
+        before, after = self._ruled_by(self.broker), self._ruled_by(broker)
+        if before == after:  # there can be many groups to check
+            return
+        known = {*self._contradictions(before)}
+        for problem in self._contradictions(after):
+            if problem not in known:
                 raise KafkaError(ErrorCode.INVALID_REQUEST, problem)
 
     def _contradictions(self, settings: Settings) -> Iterator[str]:
