@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import gc
 import socket
 import struct
@@ -22,6 +21,7 @@ from redbroker.engine import Engine
 from redbroker.engine.memory.server import MemoryServer
 from redbroker.errors import ErrorCode, KafkaError
 from tests.support.storages import make_script
+from tests.support.waiting import until
 
 PACKED = struct.pack(">xhHiIq", -2, 65_535, -(2**31), 2**32 - 1, -(2**53))
 REPLIES = {
@@ -75,10 +75,14 @@ async def test_scripts_have_the_same_replies(engine: Engine) -> None:
 
 
 async def test_a_message_of_a_script_arrives(engine: Engine) -> None:
-    messages: asyncio.Queue[bytes] = asyncio.Queue()
-    await engine.announcements.listen(b"key", lambda text: messages.put_nowait(text) if text else None)
-    await run(engine, "redis.call('SPUBLISH', KEYS[1], 'text')")
-    assert await asyncio.wait_for(messages.get(), 30) == b"text"
+    messages: list[bytes] = []
+    await engine.announcements.listen(b"key", messages.append)
+
+    async def arrives() -> bool:
+        await run(engine, "redis.call('SPUBLISH', KEYS[1], 'text')")
+        return b"text" in messages
+
+    await until(arrives)  # a server drops what comes before the subscription is active
 
 
 async def test_a_hash_needs_at_least_the_memory_of_its_content(engine: Engine) -> None:
