@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from redbroker.client.admin import Admin as Admin
     from redbroker.client.app.app import RedBroker as RedBroker
     from redbroker.client.app.context import Context as Context
+    from redbroker.client.app.log_fields import add_log_fields as add_log_fields
     from redbroker.client.app.queues.job import Job as Job
     from redbroker.client.app.queues.job import TryAgain as TryAgain
     from redbroker.client.app.queues.job_results import JobError as JobError
@@ -75,6 +76,7 @@ HOMES = {
     "TopicPartition": "redbroker.types",
     "TryAgain": "redbroker.client.app.queues.job",
     "WindowedKey": "redbroker.streams.windowed_key",
+    "add_log_fields": "redbroker.client.app.log_fields",
     "hopping": "redbroker.streams.windows",
     "session": "redbroker.streams.windows",
     "sliding": "redbroker.streams.windows",

@@ -21,6 +21,7 @@ from redbroker.client.app.context import Context
 from redbroker.client.app.copies import ByteSender, Sender, send_copy, send_to_dlq
 from redbroker.client.app.error_text import LoggedTracebacks, cause_of, line_of
 from redbroker.client.app.handlers import Handler
+from redbroker.client.app.log_fields import LogFields, of_record
 from redbroker.client.app.outbox import Outbox
 from redbroker.client.app.retries import History, headers_after, history_of, origin_of
 from redbroker.client.app.subscription import Subscription
@@ -85,7 +86,8 @@ class RecordProcessor:
         await self._confirm_session()
         partition, limit = TopicPartition(record.topic, record.partition), self._subscription.delivery_limit
         try:
-            await self._process(record, partition, limit)
+            with LogFields(of_record, record, self._subscription.topic.name, self._subscription.group):
+                await self._process(record, partition, limit)
         finally:
             if self._outbox is not None:
                 self._outbox.finished.set()

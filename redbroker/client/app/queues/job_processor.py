@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.client.app.copies import ByteSender, send_to_dlq
 from redbroker.client.app.error_text import LoggedTracebacks, cause_of, line_of
 from redbroker.client.app.handlers import Handler
+from redbroker.client.app.log_fields import LogFields, of_job
 from redbroker.client.app.processor import Counts
 from redbroker.client.app.queues.job import Job, TryAgain, id_of, wants_result
 from redbroker.client.app.queues.job_results import encode_error, encode_result, result_type
@@ -61,11 +62,12 @@ class JobProcessor:
 
     async def process(self, job: LockedJob) -> None:
         """Return when the job is acknowledged, or when that is on its way."""
-        if self._traces:
-            with processing(job.record, self._queue.name) as span:
-                await self._process(job, span)
-        else:
-            await self._process(job, None)
+        with LogFields(of_job, job.record, self._queue.name, job.attempt):
+            if self._traces:
+                with processing(job.record, self._queue.name) as span:
+                    await self._process(job, span)
+            else:
+                await self._process(job, None)
 
     async def _process(self, job: LockedJob, span: Any) -> None:
         record = job.record
