@@ -64,6 +64,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
         settings: Mapping[str, Any], exclusive: asyncio.Lock, producer: Producer,
     ) -> None:  # fmt: skip
         self.subscription, self._connection, self._clock = subscription, connection, clock
+        if wrong := subscription.check_handler():
+            log.error("Group %r of %s: %s", subscription.group, subscription.topic.name, wrong)
         self.postponed: dict[TopicPartition, asyncio.Task[None]] = {}
         """Partitions of retry topics whose next record is not due, with the task that resumes them."""
         self._discard: set[TopicPartition] = set()  # skip their records of the current poll: they are read again

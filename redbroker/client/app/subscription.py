@@ -11,6 +11,7 @@ from redbroker.client.app import retries
 from redbroker.client.app.config import SubscriptionConfig
 from redbroker.client.app.handlers import Handler
 from redbroker.client.app.retries import Retry
+from redbroker.client.app.value_types import check_value_type
 from redbroker.client.config import configure
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.cluster.topic import check_topic_argument
@@ -34,6 +35,8 @@ class DeclaredTopic(Protocol):
     def new_partitions(self) -> int | None: ...
     @property
     def configs(self) -> Mapping[str, ConfigValue]: ...
+    @property
+    def types(self) -> tuple[Any, Any]: ...
     def decode(self, record: ConsumerRecord) -> ConsumerRecord: ...
 
 
@@ -80,7 +83,7 @@ class Subscription:
             raise ValueError(f"delivery_limit = {self.delivery_limit} is wrong: 1 or more.")
         if self.timeout_s is not None and self.timeout_s <= 0:
             raise ValueError(f"timeout_s = {self.timeout_s} is wrong: above 0.")
-        Handler(self.handler)  # raises TypeError if it cannot be called with a record
+        self.check_handler()
         if not isinstance(self.retry, Retry):
             raise TypeError(f"retry = {self.retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
         if self.stuck_after_s <= 0:
@@ -91,6 +94,11 @@ class Subscription:
             )
         own = {each.name for each in fields(self)} - {"settings"}
         configure(SubscriptionConfig, None, None, self.settings, shared=True, arguments=own)
+
+    def check_handler(self) -> str | None:
+        """Return the log line for a wrong annotation. Raises TypeError if the handler cannot handle these records."""
+        handler = Handler(self.handler)
+        return check_value_type(self.handler, handler.name, handler.value_type, self.topic.types[1], "topic")
 
     @property
     def when_undecodable(self) -> Undecodable:

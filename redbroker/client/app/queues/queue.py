@@ -17,7 +17,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, Protocol, overload
+from typing import TYPE_CHECKING, Any, Generic, Protocol, cast
 
 from typing_extensions import TypeVar
 
@@ -43,6 +43,8 @@ from redbroker.types import record_name
 if TYPE_CHECKING:
     from uuid import UUID
 
+    from redbroker.client.app.handler_types import WorkerDecorator
+    from redbroker.client.app.queues.job import Job
     from redbroker.client.app.queues.levels import Priority
     from redbroker.client.app.queues.options import QueueOptions
     from redbroker.client.producer.transactions import EncodedRecord
@@ -77,6 +79,17 @@ class QueueApp(WaitingApp, LoopedApp, Protocol):
     async def encode(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> EncodedRecord: ...
 
 
+class WorkerMethod(Protocol):
+    """`Queue.worker` for type checkers."""
+
+    def __get__(self, queue: Queue[V], owner: Any, /) -> WorkerDecorator[V, Job]: ...
+
+
+def checks_values(method: Callable[..., Any]) -> WorkerMethod:
+    """Let type checkers compare the function of a worker with the values of its queue."""
+    return cast("WorkerMethod", method)
+
+
 class Queue(Generic[V]):
     """Jobs whose values have the type V.
 
@@ -109,12 +122,7 @@ class Queue(Generic[V]):
 
     # --- workers -------------------------------------------------------------------------------------------------
 
-    @overload
-    def worker(self, function: H, /) -> H: ...
-    @overload
-    def worker(
-        self, /, *, concurrency: int = CONCURRENCY, timeout_s: float | None = None, drain_s: float = DRAIN_S
-    ) -> Callable[[H], H]: ...
+    @checks_values
     def worker(
         self, function: Callable[..., Any] | None = None, /, *, concurrency: int = CONCURRENCY,
         timeout_s: float | None = None, drain_s: float = DRAIN_S,

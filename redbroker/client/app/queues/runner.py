@@ -70,6 +70,8 @@ class QueueRunner(Runner):
         self, queue: QueueOptions, worker: Worker, engine: Engine, clock: Clock, sender: ByteSender, config: AppConfig
     ) -> None:
         self.queue, self._worker, self._engine, self._clock = queue, worker, engine, clock
+        if wrong := worker.check_annotation():
+            log.error("Queue %r: %s", queue.name, wrong)
         self.processor = JobProcessor(queue, worker, clock, sender, engine.results, self._is_cancelled)
         self.membership = ShareMembership(engine, queue.name, queue.topics, config.client_id, self._repartitioned)
         rules = ShareRules(queue.limits, committed=True)

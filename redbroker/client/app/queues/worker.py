@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, is_dataclass
+from dataclasses import dataclass
 from typing import Any
 
 from redbroker.arguments import check_numbers
 from redbroker.client.app.handlers import Handler
 from redbroker.client.app.queues.job import Job
+from redbroker.client.app.value_types import check_value_type
 
 __all__ = ["Worker"]
 
@@ -36,12 +37,9 @@ class Worker:
             raise ValueError(f"timeout_s = {self.timeout_s} is wrong: above 0.")
         if self.drain_s < 0:
             raise ValueError(f"drain_s = {self.drain_s} is wrong: 0 or more.")
-        handler = Handler(self.function, kind=Job)  # raises TypeError if it cannot be called with a job
-        wanted, found = handler.value_type, self.value_type
-        if is_dataclass_type(wanted) and is_dataclass_type(found) and not issubclass(found, wanted):
-            raise TypeError(f"{handler.name} takes {wanted.__name__}, but the queue has values of {found.__name__}.")
+        self.check_annotation()
 
-
-def is_dataclass_type(kind: Any) -> bool:
-    """Whether it is a dataclass, and not an object of one. For other types, an annotation may differ from the value."""
-    return isinstance(kind, type) and is_dataclass(kind)
+    def check_annotation(self) -> str | None:
+        """Return the log line for a wrong annotation. Raises TypeError if the function cannot work on these jobs."""
+        handler = Handler(self.function, kind=Job)
+        return check_value_type(self.function, handler.name, handler.value_type, self.value_type, "queue")

@@ -1,0 +1,90 @@
+"""For type checkers: a decorator accepts only handlers for the values of its topic, and keeps their type.
+
+A type variable cannot have a bound such as "takes a V". Therefore `__call__` is a union of two callables, and a type
+checker calls both. `Unchanged` returns the type of the handler. The other one checks it, and its `Never` adds nothing
+to the result. V is the type of the values, C that of the context. `value_types.py` has the check that runs.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping
+from typing import Any, Concatenate, Generic, Never, Protocol, TypeAlias, TypeVar, overload
+
+__all__ = ["BatchDecorator", "Decorator", "WorkerDecorator"]
+
+V = TypeVar("V")
+C = TypeVar("C")
+H = TypeVar("H", bound=Callable[..., Any])
+M = TypeVar("M", bound=Mapping[str, Any])
+"""A TypedDict. It can describe the values of a topic with `value=dict`."""
+
+Takes: TypeAlias = "Callable[Concatenate[V, ...], Any] | Callable[Concatenate[C, V, ...], Any] | functools.partial[Any]"
+
+
+class Unchanged(Protocol):
+    """Returns its argument."""
+
+    def __call__(self, handler: H, /) -> H: ...
+
+
+class ForValues(Generic[V, C]):
+    """Accepts a handler of one value."""
+
+    @overload
+    def __call__(self, handler: Takes[V, C], /) -> Never: ...
+    @overload
+    def __call__(self: ForValues[dict[Any, Any], C], handler: Takes[M, C], /) -> Never: ...
+    def __call__(self, handler: Any, /) -> Any: ...
+
+
+class ForLists(Generic[V, C]):
+    """Accepts a handler of a list of values."""
+
+    @overload
+    def __call__(self, handler: Takes[list[V], C] | Takes[list[V | None], C], /) -> Never: ...
+    @overload
+    def __call__(self: ForLists[dict[Any, Any], C], handler: Takes[list[M], C], /) -> Never: ...
+    def __call__(self, handler: Any, /) -> Any: ...
+
+
+class Decorator(Generic[V, C]):
+    """What `subscribe` returns."""
+
+    __call__: Unchanged | ForValues[V, C]
+
+
+class BatchDecorator(Generic[V, C]):
+    """What `subscribe` returns with `batch`."""
+
+    __call__: Unchanged | ForLists[V, C]
+
+
+class UnchangedWorker(Generic[V, C]):
+    """`Unchanged`, with the arguments of `Queue.worker`."""
+
+    @overload
+    def __call__(self, function: H, /) -> H: ...
+    @overload
+    def __call__(
+        self, /, *, concurrency: int = ..., timeout_s: float | None = None, drain_s: float = ...
+    ) -> Decorator[V, C]: ...
+    def __call__(self, *function: Any, **arguments: Any) -> Any: ...
+
+
+class ForJobs(Generic[V, C]):
+    """`ForValues`, which also accepts arguments."""
+
+    @overload
+    def __call__(self, function: Takes[V, C], /) -> Never: ...
+    @overload
+    def __call__(self: ForJobs[dict[Any, Any], C], function: Takes[M, C], /) -> Never: ...
+    @overload
+    def __call__(self, /, **arguments: Any) -> Decorator[V, C]: ...
+    def __call__(self, /, *function: Any, **arguments: Any) -> Any: ...
+
+
+class WorkerDecorator(Generic[V, C]):
+    """`Queue.worker`, which is a decorator with or without parentheses."""
+
+    __call__: UnchangedWorker[V, C] | ForJobs[V, C]
