@@ -557,7 +557,8 @@ BEFORE_FORK: list[Any] = []
 
 
 @atexit.register
-def _close_all() -> None:
+def close_all() -> None:
+    """Close the clients that are still open at the end of the process."""
     LOOP.is_last = True
     for client in list(OPEN):
         with contextlib.suppress(Exception):

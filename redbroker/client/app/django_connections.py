@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ["close_broken_connections", "with_connections"]
+__all__ = ["close_broken_connections", "forget_connections", "with_connections"]
 
 
 def with_connections(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -33,6 +33,19 @@ async def close_broken_connections() -> None:
         from asgiref.sync import sync_to_async
 
         await sync_to_async(_close_broken)()
+
+
+def forget_connections() -> list[Any]:
+    """After a fork: let Django open new connections and pools. Returns the parent's, which must not be deleted."""
+    connections = _connections()
+    inherited = connections.all(initialized_only=True) if connections else []
+    for each in inherited:
+        del connections[each.alias]
+    postgresql = getattr(sys.modules.get("django.db.backends.postgresql.base"), "DatabaseWrapper", None)
+    pools = getattr(postgresql, "_connection_pools", {})
+    inherited = [*inherited, *pools.values()]
+    pools.clear()
+    return inherited
 
 
 def _close_old() -> None:

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-__all__ = ["stop_signals"]
+__all__ = ["NEW_PROCESS", "ignore_stop_signals", "stop_signals"]
 
 NEW_PROCESS: dict[signal.Signals, Any] = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
 SAME_S = 0.5
@@ -56,6 +56,15 @@ def stop_signals(stop: Callable[[], Any]) -> Iterator[None]:
         handled = False
         for number, handler in before.items():
             signal.signal(number, handler)
+
+
+def ignore_stop_signals() -> None:
+    """In a process that its app ends: ignore the signals from now on. Processes that it starts do not ignore them."""
+    global handled
+    for number in NEW_PROCESS:
+        signal.signal(number, lambda *_: None)  # programs would inherit SIG_IGN
+    handled = True
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, NEW_PROCESS)
 
 
 def _before_fork() -> None:

@@ -1,0 +1,42 @@
+"""The messages between the app and a child: a length, and a pickled tuple whose first item is the kind.
+
+    app ──► child    ("call", id of the function, arguments, trace context, log fields)    ("end",)
+    child ──► app    ("progress", value)    ("returned", value, is_last)    ("raised", failure, is_last)
+
+A child first reports its start, as if a call had returned or raised. `is_last`: the app must end the child now. Only
+processes of one app exchange these messages. They are never stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from typing import Any, BinaryIO
+
+__all__ = ["Message", "encode", "read", "receive"]
+
+Message = tuple[Any, ...]
+LENGTH_BYTES = 8
+
+
+def encode(*message: Any) -> bytes:
+    """A message as it is sent."""
+    pickled = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
+    return len(pickled).to_bytes(LENGTH_BYTES) + pickled
+
+
+def read(stream: BinaryIO) -> Message | None:
+    """Wait for the next message. Returns None if the other process has ended."""
+    length = int.from_bytes(stream.read(LENGTH_BYTES))
+    pickled = stream.read(length)
+    return pickle.loads(pickled) if 0 < length == len(pickled) else None
+
+
+async def receive(stream: asyncio.StreamReader) -> Message | None:
+    """The same in an event loop."""
+    try:
+        pickled = await stream.readexactly(int.from_bytes(await stream.readexactly(LENGTH_BYTES)))
+    except (asyncio.IncompleteReadError, OSError):
+        return None
+    message: Message = pickle.loads(pickled)
+    return message
