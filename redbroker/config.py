@@ -78,6 +78,19 @@ def _host(value: str) -> str:
     return value.strip("[]")
 
 
+def host_and_port(address: object) -> tuple[str, int]:
+    """Split an address to listen on. Raises ValueError if it is none."""
+    found = isinstance(address, str) and re.fullmatch(r"(?:\[([\w:.%]+)\]|([\w.-]+)):([0-9]{1,5})", address.strip())
+    if not found or int(found[3]) > 65535:
+        raise ValueError("expected HOST:PORT, such as 0.0.0.0:8080, or 127.0.0.1:8080 for this machine only")
+    return found[1] or found[2], int(found[3])
+
+
+def _address(value: str) -> str:
+    host_and_port(value)
+    return value
+
+
 def _names(value: str) -> list[str]:
     """Split a text with names of users and certificates: `alice,bob` or `alice;CN=operator,O=Acme`.
 
@@ -276,6 +289,12 @@ class Settings(ClusterRules, InnerLimits):
         None,
         description="The console on the HTTP port: pages for topics, messages and groups. `write` allows changes. If"
         " unset, it is `read` if only this machine can connect and its Kafka clients need no login, and else `off`.",
+    )
+    app_http: str | None = field(
+        None,
+        then=_address,
+        description="HOST:PORT on which `app.run()` of the SDK serves its probes and metrics, for example 0.0.0.0:8080."
+        " If unset, it opens no port. Workers, and apps that start in another way, ignore it.",
     )
     rack: str | None = field(None, description="Rack or zone of this worker, reported to clients.")
     cluster_id: str | None = field(

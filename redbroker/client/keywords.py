@@ -50,6 +50,9 @@ class ConnectionSettings(ClientSettings, total=False):
     """Replicas per Redis master. If unset: the number that the cluster or Sentinel reports, or the most ever seen."""
     strict: bool
     """Do not start if a check of the Redis servers finds a risk of data loss."""
+    app_http: str | None
+    """HOST:PORT on which `app.run()` of the SDK serves its probes and metrics, for example 0.0.0.0:8080. If unset, it
+    opens no port. Workers, and apps that start in another way, ignore it."""
     cluster_id: str | None
     """Cluster id, reported to clients. If unset, it is created once and stored in Redis."""
     worker_timeout_ms: int

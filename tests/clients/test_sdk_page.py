@@ -38,13 +38,14 @@ async def run(source: str, place: str, names: dict[str, Any]) -> None:
         await result
 
 
-async def test_the_examples_of_the_page_run(valkey: Server) -> None:
-    blocks = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.M | re.S)
+@pytest.mark.parametrize("name", [PAGE.name, "services.md"])
+async def test_the_examples_of_the_page_run(valkey: Server, name: str) -> None:
+    blocks = re.findall(r"^```python\n(.*?)^```", PAGE.with_name(name).read_text(), re.M | re.S)
     assert len(blocks) >= 4
     names: dict[str, Any] = {"__name__": "sdk_page"}
     for number, block in enumerate(blocks, 1):
         source = block.replace("redis://localhost:6379", valkey.url)
-        await run(source, f"{PAGE.name}, block {number}", names)
+        await run(source, f"{name}, block {number}", names)
 
 
 async def test_the_service_of_the_readme_runs() -> None:

@@ -36,6 +36,7 @@ from redbroker.client.app.handler_call import CURRENT, sends
 from redbroker.client.app.orphaned_retries import warn_of_orphaned_retries
 from redbroker.client.app.outbox import Results
 from redbroker.client.app.own_topics import FOR_WORK
+from redbroker.client.app.probes import with_probes
 from redbroker.client.app.queues import durations
 from redbroker.client.app.queues.options import LOCK_MS_MIN, QueueOptions, level_names
 from redbroker.client.app.queues.queue import Queue
@@ -603,13 +604,15 @@ class RedBroker:
         await stop(*tasks)
         self.running, self.working, self.streams = [], [], None
 
-    def run(self) -> None:
+    def run(self, *, http: str | None = None) -> None:
         """Run until SIGTERM or SIGINT, then finish running handlers, commit, and leave the groups.
 
         If a subscription fails, the app stops and raises its error. In another thread than the main one, signals remain
         with the main thread.
+
+        http   HOST:PORT for probes and metrics (docs/services.md). Default: the setting `app_http`. "": no port
         """
-        main = self._run()
+        main = with_probes(self, http, self._run)
         try:
             asyncio.run(main)
         except RuntimeError:

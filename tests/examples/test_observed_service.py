@@ -1,0 +1,43 @@
+"""The service runs as the Deployment in docs/services.md says, with the variables that Kubernetes adds."""
+
+from __future__ import annotations
+
+import re
+import urllib.request
+from pathlib import Path
+
+import kubernetes_validate
+import yaml
+
+from redbroker.blocking import Producer
+from tests.support.kubernetes import ROOT, Namespace, Pod, service_links
+from tests.support.servers import Server, wait_until
+
+
+def test_the_deployment_of_the_page_serves_probes_and_metrics(valkey: Server, tmp_path: Path) -> None:
+    [text] = re.findall(r"^```yaml\n(.*?)^```", (ROOT / "docs" / "services.md").read_text(), re.M | re.S)
+    deployment = yaml.safe_load(text)
+    kubernetes_validate.validate(deployment, kubernetes_validate.latest_version(), strict=True)
+    namespace = Namespace(tmp_path, hosts={"valkey:6379": valkey.address})
+    names, ports = ("redbroker", "redbroker-app", "redbroker-app-http"), [{"name": "http", "port": 80}]
+    namespace.links = service_links([{"metadata": {"name": name}, "spec": {"ports": ports}} for name in names])
+    pod = Pod(namespace, "billing-0", deployment)
+    pod.start()
+    try:
+        for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
+            pod.wait(probe)
+        with Producer(valkey.url) as producer:
+            producer.send("orders", b'{"cents": 500}')
+
+        def metrics() -> str:
+            with urllib.request.urlopen(f"http://127.0.0.1:{pod.ports[8080]}/metrics", timeout=10) as reply:
+                return reply.read().decode()
+
+        wait_until(lambda: 'records_handled_total{group="billing",topic="orders"} 1.0' in metrics())
+        assert "billed_cents_total 500.0" in metrics()
+        assert pod.stop() == 0
+    finally:
+        pod.kill()
+    log = (tmp_path / "billing-0" / "log").read_text()
+    assert "orders/0/0 #1 billed 500 cents" in log
+    assert "Traceback" not in log
