@@ -32,6 +32,7 @@ OFFSET_BEFORE = "messaging.kafka.offset"
 TOMBSTONE = "kafka.message.tombstone"
 TOMBSTONE_BEFORE = "messaging.kafka.message.tombstone"
 BODY_BYTES = "messaging.message.body.size"
+BATCH_COUNT = "messaging.batch.message_count"
 ERROR_TYPE = "error.type"
 
 
@@ -87,19 +88,10 @@ def processing(record: ConsumerRecord, group: str | None = None) -> Iterator[Any
     if api is None:
         yield None
         return
-    attributes: dict[str, Any] = {
-        SYSTEM: "kafka", SYSTEM_BEFORE: "kafka", OPERATION: "process", OPERATION_TYPE: "process",
-        TOPIC: record.topic, PARTITION: str(record.partition), OFFSET: record.offset, OFFSET_BEFORE: record.offset,
-    }  # fmt: skip
-    if group is not None:
-        attributes[GROUP] = group
-    if record.value is None:
-        attributes[TOMBSTONE] = attributes[TOMBSTONE_BEFORE] = True
-    elif isinstance(record.value, bytes):
-        attributes[BODY_BYTES] = len(record.value)
+    attributes = attributes_of(record, group)
     context = api.context.Context()  # a record without a trace starts a new one, even if the caller is in a span
     if record.headers:
-        context = api.propagate.extract(_carrier(record.headers), context)
+        context = api.propagate.extract(carrier_of(record.headers), context)
     # `start_as_current_span` would take three times as long (14 µs), even if the service records no spans.
     span = tracer(api).start_span(f"process {record.topic}", context, api.trace.SpanKind.CONSUMER, attributes)
     token = api.context.attach(api.trace.set_span_in_context(span, context))
@@ -113,6 +105,23 @@ def processing(record: ConsumerRecord, group: str | None = None) -> Iterator[Any
         span.end()
 
 
+def attributes_of(record: ConsumerRecord, group: str | None, count: int = 1) -> dict[str, Any]:
+    """The attributes of a span that processes a record, or a batch of `count` records that begins with it."""
+    attributes: dict[str, Any] = {
+        SYSTEM: "kafka", SYSTEM_BEFORE: "kafka", OPERATION: "process", OPERATION_TYPE: "process",
+        TOPIC: record.topic, PARTITION: str(record.partition), OFFSET: record.offset, OFFSET_BEFORE: record.offset,
+    }  # fmt: skip
+    if group is not None:
+        attributes[GROUP] = group
+    if count > 1:
+        attributes[BATCH_COUNT] = count
+    elif record.value is None:
+        attributes[TOMBSTONE] = attributes[TOMBSTONE_BEFORE] = True
+    elif isinstance(record.value, bytes):
+        attributes[BODY_BYTES] = len(record.value)
+    return attributes
+
+
 def record_error(span: Any, error: BaseException) -> None:
     """Record an error in a span of `processing`. Exceptions that leave the block are recorded without this call."""
     api = opentelemetry()
@@ -123,6 +132,6 @@ def record_error(span: Any, error: BaseException) -> None:
             span.record_exception(error)
 
 
-def _carrier(headers: Sequence[tuple[str, bytes | None]]) -> dict[str, str]:
+def carrier_of(headers: Sequence[tuple[str, bytes | None]]) -> dict[str, str]:
     """Headers as propagators read them: text by name. If a name repeats, the last value counts."""
     return {name: value.decode(errors="replace") for name, value in headers if value is not None}

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from redbroker.engine.keys import TaskKeys
 from redbroker.engine.streams.stored_task import StateError, StateReads
@@ -67,6 +67,14 @@ VALUE = itemgetter(5)
 """Of a ConsumerRecord."""
 
 
+class Spans(Protocol):
+    """Traces what a task processes."""
+
+    @property
+    def are_recorded(self) -> bool: ...
+    def around(self, runs: Sequence[Run]) -> contextlib.AbstractContextManager[Sequence[Run]]: ...
+
+
 class Task:
     """One task of an application in this process.
 
@@ -81,7 +89,7 @@ class Task:
     def __init__(
         self, engine: Engine, application_id: str, subtopology: Subtopology, partition: int, clock: Clock,
         failures: Failures | None = None, counts: Counts | None = None, cache: CacheLimit | None = None,
-        turns: Turns | None = None,
+        turns: Turns | None = None, spans: Spans | None = None,
     ) -> None:  # fmt: skip
         self.engine, self.subtopology, self.partition = engine, subtopology, partition
         self.awaited = tuple(each.topic for each in subtopology.sources if each.awaited)
@@ -92,7 +100,7 @@ class Task:
         self._busy, self._abandoned = True, False
         self._wake_ms = math.inf
         self.is_blocked = False  # there are records, but none can be processed yet
-        self._failures = failures or Failures()
+        self._failures, self._spans = failures or Failures(), spans
         self._cache = cache or CacheLimit()
         self._stores = 0  # that share the cache
         self.reads = StateReads(engine.storage, self.keys, self._cache.exceeded)
@@ -380,8 +388,12 @@ class Task:
         self._before = self.time.now_ms, self.time.seen_ms
         self.batch.begin(can_divide=not again)
         try:
-            with cancelled_as_failure():
-                await self._process_once(runs)
+            if self._spans is not None and self._spans.are_recorded:
+                with self._spans.around(runs) as traced, cancelled_as_failure():
+                    await self._process_once(traced)
+            else:
+                with cancelled_as_failure():
+                    await self._process_once(runs)
         except StateError:
             raise
         except Exception as error:

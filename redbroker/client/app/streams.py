@@ -21,12 +21,14 @@ from typing import TYPE_CHECKING, Any
 from redbroker.background import Tasks, stop
 from redbroker.client.app.runners import Runner
 from redbroker.client.app.stream_failures import StreamFailures
+from redbroker.client.app.stream_spans import StreamSpans
 from redbroker.client.app.stream_topics import has_earlier_version
 from redbroker.client.clock import Clock
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.config import RebalanceListener
 from redbroker.client.consumer.consumer import Consumer
 from redbroker.client.errors import BrokenBatchError
+from redbroker.client.tracing import opentelemetry
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 from redbroker.engine.streams.stored_task import LOST
 from redbroker.errors import KafkaError
@@ -78,6 +80,8 @@ class StreamRunner(Runner, RebalanceListener):
         self._subtopologies = {source.topic: each for each in subtopologies for source in each.sources}
         self._internal = frozenset(topology.internal)
         self._cache, self._turns = CacheLimit(config.state_cache_bytes), Turns()
+        api = opentelemetry()
+        self._spans = None if api is None else StreamSpans(api, application_id)
         self.failures = StreamFailures(topology, application_id, clock, config.timestamp_after_max_ms)
         if uncertain := topology.uncertain():
             log.warning(
@@ -269,7 +273,7 @@ class StreamRunner(Runner, RebalanceListener):
         while True:
             task = Task(
                 self._connection.engine, self.application_id, subtopology, partition, self._clock, self.failures,
-                Counts(self._counts), self._cache, self._turns,
+                Counts(self._counts), self._cache, self._turns, self._spans,
             )  # fmt: skip
             try:
                 await self._require_topics()
