@@ -30,12 +30,19 @@ Snapshot = dict[str, Any]
 
 async def snapshot(engine: Engine, application: Application, *, sizes: bool = True) -> Snapshot:
     """The current state of an application. `sizes`: measure its stores, too."""
+    from redbroker.engine.groups.group_types import owners_of
+
     ends = await _ends(engine, {topic for part in application.parts for topic in part.topics})
+    group = await engine.groups.get(application.id)
+    assigned = owners_of(group) if group else {}
     tasks, stores = [], []
     for part in application.parts:
         found = await asyncio.gather(
             *(_task(engine, application.id, part, number, ends) for number in range(part.partitions))
         )
+        for row in found:  # a task keeps the name of its last owner
+            if not any(f"{topic}:{row['partition']}" in assigned for topic in part.topics):
+                row["owner"] = None
         tasks += found
         if not sizes:
             continue
@@ -55,7 +62,6 @@ async def snapshot(engine: Engine, application: Application, *, sizes: bool = Tr
             }
             for name, store in part.stores.items()
         ]
-    group = await engine.groups.get(application.id)
     return {
         "application": application.id,
         "members": len(group.members) if group else 0,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 
 from redbroker import RedBroker
 from tests.support.command import as_json, command, failure, own_process
@@ -30,6 +31,8 @@ async def run(storage: str, *, check: bool = False) -> int:
             refused = await asyncio.to_thread(own_process, "streams", "reset", "shop", "--yes")
             assert refused.code == 1
             assert "Group shop has 1 member. Fix: stop its processes first." in refused.err
+            running = await asyncio.to_thread(own_process, "streams", "describe", "shop")
+            assert running.out.count(f":{os.getpid()} ") == 4
         total: int = await app.query("totals").get("u1")
         return total
 
@@ -41,7 +44,7 @@ def test_an_application_is_shown_and_reset(storage: Server) -> None:
     assert [(row["subtopology"], row["partition"], row["lag"]) for row in seen["tasks"]] == [
         ("orders", 0, 0), ("orders", 1, 0), ("shop-repartition-1", 0, 0), ("shop-repartition-1", 1, 0),
     ]  # fmt: skip
-    assert all(row["owner"] for row in seen["tasks"])
+    assert not any(row["owner"] for row in seen["tasks"])
     assert {row["subtopology"] for row in seen["tasks"] if row["stream_time"]} == {"orders", "shop-repartition-1"}
     [store] = seen["stores"]
     assert (store["store"], store["kind"], store["entries"]) == ("totals", "values", 5)
