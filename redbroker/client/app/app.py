@@ -46,7 +46,7 @@ from redbroker.client.app.runner import SubscriptionRunner
 from redbroker.client.app.runners import Runner
 from redbroker.client.app.stop_signals import stop_signals
 from redbroker.client.app.stream_failures import check_failures
-from redbroker.client.app.stream_topics import prepare
+from redbroker.client.app.stream_topics import create_joined, prepare
 from redbroker.client.app.streams import StreamRunner
 from redbroker.client.app.subscription import Subscription
 from redbroker.client.app.threads import keep_context
@@ -581,6 +581,7 @@ class RedBroker:
         with its first job.
         """
         assert self._topics is not None
+        await create_joined(self.connection.engine, self.topology, self.topics)
         await self._topics.create()
         for queue in self.queues.values():
             await self.connection.engine.share_offsets.create(queue.name, queue.options.topics)

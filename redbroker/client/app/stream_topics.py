@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.client.app.own_topics import FOR_WORK, complete, complete_for_work, for_dead_letters
@@ -13,9 +14,23 @@ from redbroker.streams.description import read_application
 from redbroker.streams.topology import Node, Topology, wrong
 
 if TYPE_CHECKING:
+    from redbroker.client.app.subscription import DeclaredTopic
     from redbroker.engine import Engine
 
-__all__ = ["has_earlier_version", "prepare"]
+__all__ = ["create_joined", "has_earlier_version", "prepare"]
+
+
+async def create_joined(engine: Engine, topology: Topology, declared: Mapping[str, DeclaredTopic]) -> None:
+    """Create missing topics without `partitions=` with as many partitions as the topics that they are joined with.
+
+    The cluster's `num.partitions` may have changed since those were created.
+    """
+    for each in topology.subtopologies():
+        found = {source.topic: await engine.topics.find(source.topic) for source in each.sources}
+        sizes = {topic.partitions for topic in found.values() if topic is not None}
+        for name in found if len(sizes) == 1 else ():
+            if found[name] is None and name in declared and declared[name].new_partitions is None:
+                await engine.topics.ensure(name, min(sizes), declared[name].configs)
 
 
 async def prepare(engine: Engine, application_id: str, topology: Topology) -> None:
