@@ -34,6 +34,9 @@ if TYPE_CHECKING:
     from redbroker.config import SettingsError as SettingsError
     from redbroker.errors import ErrorCode as ErrorCode
     from redbroker.errors import KafkaError as KafkaError
+    from redbroker.schemas.avro import Avro as Avro
+    from redbroker.schemas.json_schema import JsonSchema as JsonSchema
+    from redbroker.schemas.protobuf import Protobuf as Protobuf
     from redbroker.streams.operators.process import KeyContext as KeyContext
     from redbroker.streams.stream import Stream as Stream
     from redbroker.streams.table import Table as Table
@@ -49,6 +52,7 @@ __version__ = "0.3.0"
 HOMES = {
     "Aborted": "redbroker.client.errors",
     "Admin": "redbroker.client.admin",
+    "Avro": "redbroker.schemas.avro",
     "BufferFullError": "redbroker.client.errors",
     "Connection": "redbroker.client.connection",
     "Consumer": "redbroker.client.consumer.consumer",
@@ -61,10 +65,12 @@ HOMES = {
     "ErrorCode": "redbroker.errors",
     "Job": "redbroker.client.app.queues.job",
     "JobError": "redbroker.client.app.queues.job_results",
+    "JsonSchema": "redbroker.schemas.json_schema",
     "KafkaError": "redbroker.errors",
     "KeyContext": "redbroker.streams.operators.process",
     "OffsetAndMetadata": "redbroker.client.types",
     "Producer": "redbroker.client.producer.producer",
+    "Protobuf": "redbroker.schemas.protobuf",
     "RebalanceListener": "redbroker.client.consumer.config",
     "RedBroker": "redbroker.client.app.app",
     "Retry": "redbroker.client.app.retries",

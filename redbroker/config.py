@@ -71,6 +71,13 @@ def _url(value: str) -> str:
     return scheme.lower() + colon + rest
 
 
+def _registry_url(value: str) -> str:
+    """Reject what is not the URL of a schema registry."""
+    if not re.fullmatch(r"https?://\S+|mock://\S*", url := _url(value)):
+        raise ValueError("expected a URL that begins with http:// or https://, or mock:// for a registry in memory")
+    return url
+
+
 def _host(value: str) -> str:
     """Return an address to listen on. Reject one with a port: it would be asked for as the name of a host."""
     if value.count(":") == 1 or "/" in value:
@@ -381,6 +388,15 @@ class Settings(ClusterRules, InnerLimits):
         description="Bucket for the older records of topics with remote.storage.enable=true: s3://BUCKET/PREFIX, gs://,"
         " az:// or file:///FOLDER, which all workers can reach. The credentials come from the environment, as for other"
         " programs. Workers without this setting use the bucket of the others.",
+    )
+
+    # --- schemas -----------------------------------------------------------------------------------------------
+    schema_registry_url: str | None = field(
+        None,
+        repr=False,
+        then=_registry_url,
+        description="Confluent-compatible schema registry: http(s)://[USER:PASSWORD@]HOST:PORT. Apps need it for topics"
+        " with a schema. With it, the console, `consume` and `dlq show` decode such records.",
     )
 
     # --- metrics -----------------------------------------------------------------------------------------------

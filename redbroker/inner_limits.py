@@ -147,6 +147,11 @@ class InnerLimits:
     )
     offsets_retention_check_ms: int = field(600_000, ge=20, description="How often expired offsets are deleted.")
 
+    # --- schemas ----------------------------------------------------------------------------------------------
+    schema_registry_timeout_ms: int = field(
+        5_000, ge=10, description="Timeout of a request to the schema registry. Apps then repeat it."
+    )
+
     # --- metrics ----------------------------------------------------------------------------------------------
     metrics_age_ms: int = field(5_000, ge=0, description="How long Redis metrics are cached.")
     metrics_timeout_ms: int = field(

@@ -55,6 +55,9 @@ class ConnectionSettings(ClientSettings, total=False):
     opens no port. Workers, and apps that start in another way, ignore it."""
     cluster_id: str | None
     """Cluster id, reported to clients. If unset, it is created once and stored in Redis."""
+    schema_registry_url: str | None
+    """Confluent-compatible schema registry: http(s)://[USER:PASSWORD@]HOST:PORT. Apps need it for topics with a schema.
+    With it, the console, `consume` and `dlq show` decode such records."""
     worker_timeout_ms: int
     auto_create_topics: bool
     allow_auto_create_topics: bool
@@ -117,6 +120,7 @@ class ConnectionSettings(ClientSettings, total=False):
     groups_max: int
     group_tend_ms: int
     offsets_retention_check_ms: int
+    schema_registry_timeout_ms: int
 
 
 class Sending(TypedDict, total=False):

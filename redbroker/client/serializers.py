@@ -108,7 +108,7 @@ def serializer_for(kind: Any) -> Serde:
         [key] = get_args(kind) or [str]
         return windowed(serializer_for(key))
     try:
-        if _has_structs(kind):
+        if has_structs(kind):
             return _by_msgspec(kind)
         adapter: TypeAdapter[Any] = TypeAdapter(kind)
     except Exception as fault:
@@ -131,9 +131,9 @@ def serializer_for(kind: Any) -> Serde:
     return _of(kind, serializer) if exact else serializer
 
 
-def _has_structs(kind: Any) -> bool:
+def has_structs(kind: Any) -> bool:
     """Whether msgspec must decode this type: a Struct, or a list, dict or union with one."""
-    return hasattr(kind, "__struct_fields__") or any(map(_has_structs, get_args(kind)))
+    return hasattr(kind, "__struct_fields__") or any(map(has_structs, get_args(kind)))
 
 
 def _by_msgspec(kind: Any) -> Serde:

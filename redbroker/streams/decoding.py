@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.streams.any_value import ANY, decode_value
 from redbroker.streams.functions import call_each
 from redbroker.streams.records import Headers, Records
+from redbroker.streams.serdes import SchemaSerde
 from redbroker.streams.stream_time import without_time
 from redbroker.streams.timestamps import in_ms_since_1970
 
@@ -16,7 +17,16 @@ if TYPE_CHECKING:
     from redbroker.streams.inputs import Run
     from redbroker.streams.stream_time import StreamTime
 
-__all__ = ["decoded"]
+__all__ = ["decoded", "load_schemas"]
+
+
+async def load_schemas(runs: Sequence[Run]) -> None:
+    """Wait for the schemas that `decoded` needs for these records."""
+    for each, records in runs:
+        if isinstance(key := each.source.key, SchemaSerde):
+            await key.schema.load(record.key for record in records)
+        if isinstance(value := each.source.value, SchemaSerde):
+            await value.schema.load(record.value for record in records)
 
 
 def decoded(runs: Sequence[Run], time: StreamTime, latest_ms: int) -> Records:

@@ -6,13 +6,13 @@ change, such as a dataclass or a date, is rejected: later operators would get so
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, NamedTuple, Self
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple, Protocol, Self
 
 import orjson
 from pydantic_core import from_json, to_json
 
-__all__ = ["BYTES", "JSON", "TEXT", "Serde", "encode_json", "with_text"]
+__all__ = ["BYTES", "JSON", "TEXT", "OwnSerde", "SchemaSerde", "Serde", "encode_json", "with_text"]
 
 
 class Serde(NamedTuple):
@@ -24,6 +24,23 @@ class Serde(NamedTuple):
     def for_others(self) -> Self:
         """The same for a topic that other applications read."""
         return self
+
+
+class OwnSerde(Serde):
+    """Of a topic that has serializers of its own, or a schema. Stores and internal topics use another one."""
+
+
+class InRegistry(Protocol):
+    """The schema of a topic. Both methods wait while its registry is unavailable."""
+
+    async def load(self, data: Iterable[bytes | None]) -> None: ...
+    async def register(self) -> None: ...
+
+
+class SchemaSerde(OwnSerde):
+    """`decode` needs `schema.load` before it, and `encode` needs `schema.register`."""
+
+    schema: InRegistry
 
 
 OPTIONS = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_SUBCLASS

@@ -34,7 +34,7 @@ from redbroker.streams.operators.sink import Sink, SinkByRecord
 from redbroker.streams.operators.stream_join import StreamJoin
 from redbroker.streams.operators.table_lookup import TableLookup
 from redbroker.streams.records import Records
-from redbroker.streams.serdes import Serde
+from redbroker.streams.serdes import OwnSerde, Serde
 from redbroker.streams.table import Table, stored_table, to_table
 from redbroker.streams.topology import StoreFormat, encoding, wrong
 from redbroker.streams.windowed import Windowed
@@ -375,7 +375,7 @@ class Stream(Flow[K, V]):
 
         def sink_to(topic: str) -> Callable[[TaskContext], Sink]:
             key, value = self._app.serdes(topic)
-            if isinstance(self._key, WindowedSerde):
+            if isinstance(self._key, WindowedSerde) and not isinstance(key, OwnSerde):
                 key = self._key.for_others()
             return lambda task: Sink(task, topic, key, value)
 

@@ -26,7 +26,7 @@ from redbroker.streams.batch_size import BatchSize, TooManyResults, Turns
 from redbroker.streams.cache import CacheLimit
 from redbroker.streams.commits import Commits, Position
 from redbroker.streams.counts import Counts
-from redbroker.streams.decoding import decoded
+from redbroker.streams.decoding import decoded, load_schemas
 from redbroker.streams.due import DueOneByOne
 from redbroker.streams.failures import Failures
 from redbroker.streams.functions import cancelled_as_failure
@@ -384,6 +384,7 @@ class Task:
 
     async def _process(self, runs: Sequence[Run], *, again: bool = False) -> None:
         """Process records as one batch. If one fails, it changes nothing, and the others are processed."""
+        await load_schemas(runs)
         failure = None
         self._before = self.time.now_ms, self.time.seen_ms
         self.batch.begin(can_divide=not again)

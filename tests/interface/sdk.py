@@ -36,7 +36,7 @@ INTERNAL = {
     "Producer": "async_class cancels_calls config sessions",
     "Queue": "app begin keep_schedules options schedules workers",
     "RedBroker": "add calls clock config connection encode encode_bytes engine existing_topic failure"
-    " forget_parent is_running loop only_sending queues results runners running serdes store streams"
+    " forget_parent is_running loop only_sending queues results runners running schemas serdes store streams"
     " subscriptions thread to_bytes topics under_test working",
     "SessionWindows": "open_ms",
     "SettingsError": "__init__",
@@ -47,7 +47,7 @@ INTERNAL = {
     "Table": "__init__ readable stream_type view with_old",
     "TimeWindows": "closed end_ms layout open_ms starts",
     "Topology": "add __init__ internal names new_name nodes origins sources stored subtopologies types uncertain",
-    "TypedTopic": "new_partitions serdes types",
+    "TypedTopic": "has_own_keys has_schemas is_untyped new_partitions schemas serdes state_serdes types",
     "Work": "open results",
     "WorkLoop": "leave",
 }

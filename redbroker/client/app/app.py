@@ -28,10 +28,11 @@ from typing_extensions import TypeVar
 
 from redbroker.background import stop
 from redbroker.client.app.app_loop import NOT_RUNNING, AppLoop
+from redbroker.client.app.app_schemas import AppSchemas
 from redbroker.client.app.blocking_sends import BlockingApp
 from redbroker.client.app.config import AppConfig
 from redbroker.client.app.distant_stores import DistantStores
-from redbroker.client.app.encoding import as_bytes, cached_serializer, encode_parts, undeclared_serdes
+from redbroker.client.app.encoding import Encoding, as_bytes, cached_serializer, encode_parts, undeclared_serdes
 from redbroker.client.app.handler_call import CURRENT, sends
 from redbroker.client.app.orphaned_retries import warn_of_orphaned_retries
 from redbroker.client.app.outbox import Results
@@ -83,6 +84,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
     from redbroker.kafka_configs.values import ConfigValue
+    from redbroker.schemas.schema import Schema
 
 __all__ = ["RedBroker", "TypedTopic"]
 
@@ -151,6 +153,7 @@ class RedBroker:
         self._shared = self.connection if shared else None  # opened by the caller
         self.clock = Clock()
         self.topics: dict[str, TypedTopic[Any, Any]] = {}
+        self.schemas = AppSchemas(self.config.max_block_ms / 1000)
         self.subscriptions: list[Subscription] = []
         self.running: list[SubscriptionRunner] = []
         self.queues: dict[str, Queue[Any]] = {}
@@ -174,14 +177,21 @@ class RedBroker:
     def topic(
         self, name: str, *, key: type[K] = bytes, value: type[V] = bytes,  # type: ignore[assignment]
         partitions: int | None = None, configs: Mapping[str, ConfigValue] | None = None,
+        key_serializer: Callable[[K], bytes | None] | None = None, key_deserializer: Callable[[bytes], K] | None = None,
+        value_serializer: Callable[[V], bytes | None] | None = None,
+        value_deserializer: Callable[[bytes], V] | None = None,
+        key_schema: Schema | None = None, value_schema: Schema | None = None,
     ) -> TypedTopic[K, V]:  # fmt: skip
         """Declare a topic. If it does not exist, the app creates it at the start, with `partitions` and `configs`.
 
         An existing topic is not changed. If it differs, a warning names the command that changes it.
+        `value_serializer` and `value_deserializer`, or `value_schema`, replace JSON; and so for keys: docs/schemas.md.
 
         orders = app.topic("orders", key=str, value=Order, partitions=12)
         """
-        topic = TypedTopic(self, name, key, value, partitions, configs or {})
+        keys = Encoding(key_serializer, key_deserializer, key_schema)
+        values = Encoding(value_serializer, value_deserializer, value_schema)
+        topic = TypedTopic(self, name, key, value, partitions, configs or {}, keys, values)
         self._declare(topic)
         return topic
 
@@ -190,6 +200,7 @@ class RedBroker:
         if name in self.topics:
             found = f"app.{'queues' if name in self.queues else 'topics'}[{name!r}]"
             raise ValueError(f"Topic {name!r} is declared twice. Fix: declare it once, and use {found}.")
+        self.schemas.add(name, topic.schemas)
         self.topics[name] = topic
         self.topology.types.declare(*topic.types)
 
@@ -313,6 +324,8 @@ class RedBroker:
         users = app.table("users")
         """
         records = self._source(topic, key, value, partitions, timestamp, on_failure, dlq, is_table=True)
+        if self.topics[topic].has_own_keys:
+            records = records.repartition(name=f"{store or topic}-keys")
         if history is None:
             return to_table(records, store or topic, ttl=ttl)
         if ttl is not None:
@@ -358,7 +371,9 @@ class RedBroker:
             add_source(self, topic, key, value, name=topic, timestamp=timestamp, is_table=is_table)
             source = self.topology.sources[topic]
             source.on_failure, source.dlq, source.is_global = failures, dlq, is_global
-        return Stream(self, source.node, key, self.topology.types.value if declared.types[1] is Any else value)
+        key, value = declared.state_serdes  # if these keys have other bytes, they belong to other partitions
+        value = self.topology.types.value if declared.is_untyped else value
+        return Stream(self, source.node, key, value, rekeyed=declared.has_own_keys)
 
     def query(self, store: str) -> Query:
         """Read a store of the app, from any process that has its `application_id`. See `redbroker.streams.query`.
@@ -390,7 +405,7 @@ class RedBroker:
         if declared is None:
             return undeclared_serdes(results)
         key, value = declared.serdes
-        return key, results if declared.types[1] is Any else value
+        return key, results if declared.is_untyped else value
 
     # --- sending -------------------------------------------------------------------------------------------------
 
@@ -403,6 +418,8 @@ class RedBroker:
 
         Key and value have the types that the app declares for the topic; for other topics they are bytes, text or JSON.
         """
+        if topic in self.schemas:
+            await self.schemas.register(topic)
         key_bytes, value_bytes = self.to_bytes(topic, key, value)
         return await self.store(topic, value_bytes, key_bytes, headers, partition, timestamp_ms)
 
@@ -444,6 +461,8 @@ class RedBroker:
 
     async def encode(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> EncodedRecord:
         """Encode a record as `send` does, to store it later. Raises `DeliveryError` if the topic rejects it."""
+        if topic in self.schemas:
+            await self.schemas.register(topic, patient=True)
         key_bytes, value_bytes = self.to_bytes(topic, key, value)
         return await self.encode_bytes(topic, value_bytes, key_bytes, headers)
 
@@ -462,7 +481,7 @@ class RedBroker:
         plain   text for a topic without a declared type is not JSON, as from other clients
         """
         declared = self.topics.get(topic)
-        if plain and declared is not None and declared.types[1] is Any and type(value) is str and reads_as_text(value):
+        if plain and declared is not None and declared.is_untyped and type(value) is str and reads_as_text(value):
             return declared.encode(key, None)[0], value.encode()
         if declared is not None:
             return declared.encode(key, value)
@@ -507,6 +526,7 @@ class RedBroker:
             stack.callback(self.calls.stopped)
             self.failure, self._ended = None, asyncio.Event()
             settings = self.connection.settings
+            self.schemas.start(settings, under_test=self.under_test)
             if for_thread:
                 settings = settings.model_copy(update={"storage_start_ms": 0})
                 if self._shared is not None:  # it belongs to the event loop of the caller

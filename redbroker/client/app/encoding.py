@@ -4,15 +4,52 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.client.app.own_serializers import own_serdes
 from redbroker.client.errors import ProducerRecord, SerializationError
 from redbroker.client.serializers import serializer_for
 from redbroker.errors import ErrorCode
 from redbroker.streams.serdes import JSON, Serde, encode_json
 from redbroker.streams.windowed_key import WindowedKey
 
-__all__ = ["as_bytes", "cached_serializer", "encode_parts", "undeclared_serdes"]
+if TYPE_CHECKING:
+    from redbroker.client.app.topic_schema import TopicSchema
+    from redbroker.schemas.schema import Schema
+
+__all__ = ["BY_TYPE", "Encoding", "as_bytes", "cached_serializer", "encode_parts", "serdes_of", "undeclared_serdes"]
+
+
+class Encoding(NamedTuple):
+    """What a topic declares for its keys, or for its values, instead of the encoding of their type."""
+
+    serializer: Callable[[Any], bytes | None] | None = None
+    deserializer: Callable[[bytes], Any] | None = None
+    schema: Schema | None = None
+
+
+class Serdes(NamedTuple):
+    """How the keys, or the values, of a topic are encoded: there, and in the state of streams."""
+
+    in_topic: Serde
+    in_state: Serde
+    schema: TopicSchema | None = None
+
+
+def serdes_of(topic: str, part: str, kind: Any, encoding: Encoding) -> Serdes:
+    """`part` is `key` or `value`, and `kind` its type. Raises TypeError if the arguments of the topic are wrong."""
+    serializer, deserializer, schema = encoding
+    if serializer is not None or deserializer is not None:
+        if schema is not None:
+            raise TypeError(f"{topic} has a {part}_schema and serializers for the {part}. Fix: remove one of them.")
+        return Serdes(*own_serdes(part, kind, serializer, deserializer))
+    if schema is None:
+        usual = serializer_for(kind)
+        return Serdes(usual, usual)
+    from redbroker.client.app.topic_schema import TopicSchema
+
+    found = TopicSchema(topic, part, kind, schema)
+    return Serdes(found.serde, found.stored, found)
 
 
 def encode_parts(
@@ -66,6 +103,7 @@ def undeclared_serdes(results: Serde) -> tuple[Serde, Serde]:
     return AS_BYTES, Serde(encode, AS_BYTES.decode)
 
 
+BY_TYPE = Encoding()
 PLAIN = frozenset((dict, list, int, float, bool))
 AS_BYTES = Serde(result_as_bytes, lambda data: data)
 cached_serializer = functools.lru_cache(maxsize=256)(serializer_for)

@@ -39,10 +39,11 @@ CHILD = (
 class HandlerCall:
     """One call of a handler. `results`: of its transaction, with `exactly_once`."""
 
-    __slots__ = ("_ended", "_new", "_returned", "_running", "results")
+    __slots__ = ("_ended", "_new", "_returned", "_running", "limit", "results")
 
     def __init__(self, results: Results | None = None) -> None:
         self.results = results
+        self.limit: asyncio.Timeout | None = None  # of `timeout_s`
         self._new: dict[object, Coroutine[Any, Any, Any]] = {}  # sends that are not awaited yet
         self._running = 0
         self._returned = False  # later sends belong to tasks that the handler has started, and may never end

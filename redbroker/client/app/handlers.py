@@ -85,6 +85,7 @@ class Handler:
         try:
             limited = self._clock.timeout(self._timeout_s) if self._timeout_s else contextlib.nullcontext()
             async with limited as limit:
+                call.limit = limit
                 result = await self._call((value, context))
                 await call.finish()
                 return result

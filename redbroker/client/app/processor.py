@@ -83,6 +83,8 @@ class RecordProcessor:
 
     async def process(self, record: ConsumerRecord) -> None:
         """Return when the record is done. Raises if the subscription must stop."""
+        if self._subscription.topic.has_schemas:  # before the delivery counts: the registry may be away for long
+            await self._subscription.topic.load_schemas([record])
         await self._confirm_session()
         partition, limit = TopicPartition(record.topic, record.partition), self._subscription.delivery_limit
         try:
@@ -145,6 +147,8 @@ class RecordProcessor:
 
     async def _send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
         """What `Context.send` does without `exactly_once`."""
+        if topic in self._sender.schemas:
+            await self._sender.schemas.register(topic, patient=True)
         key_bytes, value_bytes = self._sender.to_bytes(topic, key, value)
         return await self._sender.store(topic, value_bytes, key_bytes, headers)
 

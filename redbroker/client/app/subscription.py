@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Literal, Protocol
 
@@ -37,6 +37,9 @@ class DeclaredTopic(Protocol):
     def configs(self) -> Mapping[str, ConfigValue]: ...
     @property
     def types(self) -> tuple[Any, Any]: ...
+    @property
+    def has_schemas(self) -> bool: ...
+    async def load_schemas(self, records: Sequence[ConsumerRecord]) -> None: ...
     def decode(self, record: ConsumerRecord) -> ConsumerRecord: ...
 
 

@@ -32,6 +32,7 @@ from redbroker.timeouts import timeout
 from redbroker.wire.records import iter_records, read_header
 
 if TYPE_CHECKING:
+    from redbroker.client.app.app_schemas import AppSchemas
     from redbroker.client.app.runners import Runner
     from redbroker.client.app.subscription import DeclaredTopic
     from redbroker.engine.cluster.topic import Topic
@@ -56,6 +57,7 @@ class AppUnderTest(Protocol):
     clock: Clock
     under_test: bool
     failure: BaseException | None
+    schemas: AppSchemas
 
     @property
     def runners(self) -> list[Runner]: ...
@@ -93,7 +95,7 @@ class MemoryConnection(Connection):
 class AppTest:
     """The `t` of `async with app.test() as t`.
 
-    `clock` and `engine` are the test's clock and the engine in memory. Everything else:
+    `clock`, `engine` and `schema_registry` are those of the test. Everything else:
 
         app = RedBroker()
         lines = app.topic("lines", value=str, partitions=1)
@@ -118,6 +120,11 @@ class AppTest:
     def engine(self) -> Engine:
         """The engine in memory."""
         return self._app.connection.engine
+
+    @property
+    def schema_registry(self) -> Any:
+        """The schema registry in memory: a `SchemaRegistryClient` of confluent-kafka."""
+        return self._app.schemas.registry.mock
 
     async def __aenter__(self) -> AppTest:
         app, before = self._app, (self._app.connection, self._app.clock)
@@ -150,6 +157,7 @@ class AppTest:
         `timestamp_ms` is its time in ms since 1970. Default: the time of the test's clock. If the topic has no declared
         type, text is stored as other clients store it.
         """
+        await self._app.schemas.register(topic)
         key_bytes, value_bytes = self._app.to_bytes(topic, key, value, plain=True)
         sent = await self._app.send_bytes(topic, value_bytes, key=key_bytes, headers=headers, timestamp_ms=timestamp_ms)
         await self.settle()
@@ -177,7 +185,10 @@ class AppTest:
         if found is None:
             return []
         raw = [record for number in range(found.partitions) for record in await self._partition(found, number)]
-        return raw if declared is None else [declared.decode(record) for record in raw]
+        if declared is None:
+            return raw
+        await declared.load_schemas(raw)
+        return [declared.decode(record) for record in raw]
 
     async def sent(self, topic: str) -> list[Any]:
         """Return the values of all records of a topic."""

@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Generic, Unpack
 
 from typing_extensions import TypeVar
 
 from redbroker.arguments import whole_number
 from redbroker.client.app.blocking_sends import BlockingTopic
-from redbroker.client.app.encoding import encode_parts
+from redbroker.client.app.encoding import BY_TYPE, Encoding, encode_parts, serdes_of
 from redbroker.client.app.handler_call import sends
 from redbroker.client.app.retries import NEVER, Retry
 from redbroker.client.app.subscription import Subscription, Undecodable
 from redbroker.client.errors import SerializationError
-from redbroker.client.serializers import decode_record, serializer_for
+from redbroker.client.serializers import decode_record
 from redbroker.client.types import ConsumerRecord, Sent
 from redbroker.engine.cluster.topic import check_topic_argument
 from redbroker.kafka_configs.values import without_units
 from redbroker.streams.any_value import ANY
-from redbroker.streams.serdes import with_text
+from redbroker.streams.serdes import OwnSerde, with_text
 
 if TYPE_CHECKING:
     from redbroker.client.app.app import RedBroker
@@ -63,6 +64,8 @@ class TypedTopic(Generic[K, V]):
 
         async with orders.app:
             await orders.send({"id": 1}, key="ann")
+            await orders.register_schemas()  # if it has schemas, `encode` needs this before it
+            await orders.load_schemas([])  # and `decode` this
         key, value = orders.encode("ann", {"id": 1})  # the bytes that `send` stores
         orders.decode(ConsumerRecord("orders", 0, 0, 0, key, value))  # the record that a handler receives
     """
@@ -75,16 +78,25 @@ class TypedTopic(Generic[K, V]):
         value: type[V],
         partitions: int | None,
         configs: Mapping[str, ConfigValue],
+        key_encoding: Encoding = BY_TYPE,
+        value_encoding: Encoding = BY_TYPE,
     ) -> None:
         check_topic_argument("name", name)
         partitions = None if partitions is None else whole_number("partitions", partitions)
         self.app, self.name, self.partitions, self.configs = app, name, partitions, without_units(configs)
         self.new_partitions = partitions  # if the app creates the topic. None: as the settings say
         self.types = key, value
-        self._key, self._value = serializer_for(key), serializer_for(value)
-        if value is Any:
+        keys, values = serdes_of(name, "key", key, key_encoding), serdes_of(name, "value", value, value_encoding)
+        self._key, self._value = keys.in_topic, values.in_topic
+        self.schemas = [each.schema for each in (keys, values) if each.schema is not None]
+        self.has_schemas = bool(self.schemas)
+        self.has_own_keys = isinstance(self._key, OwnSerde)
+        self.is_untyped = value is Any and not isinstance(self._value, OwnSerde)  # JSON, or text
+        if self.is_untyped:
             self._value = self._value._replace(decode=ANY.decode)
-        self.serdes = with_text(self._key) if key is bytes else self._key, ANY if value is Any else self._value
+        in_state = with_text(keys.in_state) if key is bytes else keys.in_state
+        self.serdes = self._key if self.has_own_keys else in_state, ANY if self.is_untyped else self._value
+        self.state_serdes = in_state, values.in_state  # of streams: for stores and internal topics
 
     @sends
     async def send(
@@ -95,6 +107,8 @@ class TypedTopic(Generic[K, V]):
 
         sent = await orders.send(Order(id=1), key="42")
         """
+        if self.has_schemas:
+            await self.app.schemas.register(self.name)
         key_bytes, value_bytes = self.encode(key, value)
         return await self.app.store(self.name, value_bytes, key_bytes, headers, partition, timestamp_ms)
 
@@ -105,6 +119,16 @@ class TypedTopic(Generic[K, V]):
         orders.blocking.send(Order(id=1), key="42")
         """
         return BlockingTopic(self)
+
+    @sends
+    async def register_schemas(self) -> None:
+        """Register the schemas of the topic now, not with its first record. Raises what `send` would raise for them."""
+        await self.app.schemas.register(self.name)
+
+    async def load_schemas(self, records: Sequence[ConsumerRecord]) -> None:
+        """Wait for the schemas that `decode` needs for these records, also while the registry is unavailable."""
+        for each in self.schemas:
+            await each.load(map(attrgetter(each.part), records))
 
     def encode(self, key: K | None, value: V | None) -> tuple[bytes | None, bytes | None]:
         """Return key and value as bytes. Raises `SerializationError` if one of them does not have its type."""

@@ -10,6 +10,7 @@ from redbroker.engine.streams.stored_task import StateError
 from redbroker.errors import KafkaError
 from redbroker.streams.any_value import with_content_types
 from redbroker.streams.operator import Operator
+from redbroker.streams.serdes import SchemaSerde
 from redbroker.streams.stream_time import NOW
 from redbroker.streams.windowed_key import WindowedSerde, key_of
 
@@ -35,8 +36,15 @@ class Sink(Operator):
         super().__init__()
         self._outputs, self._key, self._value, self.topic = task.outputs, key, value, topic
         self.internal = internal
+        self._unregistered = [each.schema for each in (key, value) if isinstance(each, SchemaSerde)]
 
     async def process(self, records: Records) -> None:
+        while self._unregistered:
+            try:
+                await self._unregistered[-1].register()
+            except KafkaError as error:  # it is not the fault of the record
+                raise StateError(error.code, error.message) from error
+            self._unregistered.pop()
         keys, values = list(map(self._key.encode, records.keys)), list(map(self._value.encode, records.values))
         headers_of = records.headers
         if not self.internal:

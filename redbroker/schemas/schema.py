@@ -1,0 +1,63 @@
+"""What the three formats have in common."""
+
+from __future__ import annotations
+
+import json
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, ClassVar
+
+from redbroker.schemas.registry import Written, library
+
+__all__ = ["HEAD_BYTES", "Reader", "Schema", "json_text"]
+
+HEAD_BYTES = 5
+"""The magic byte and the id."""
+Reader = Callable[[bytes], Any]
+"""Decodes what follows these bytes."""
+
+
+class Schema(ABC):
+    """The schema of the keys or of the values of a topic. It encodes plain values: dicts, lists, numbers and so on."""
+
+    _format: ClassVar[str]
+    """Its name in the registry."""
+
+    def __init__(self, text: str | None, subject: str | None, register: bool) -> None:
+        if subject is not None and not (isinstance(subject, str) and subject):
+            raise ValueError(f"subject = {subject!r} is wrong. Fix: pass a name, such as 'orders-value'.")
+        self._package = library("confluent_kafka.schema_registry")
+        self._text, self._subject, self._register = text, subject, register
+
+    def _head(self, client: Any, subject: str) -> bytes:
+        """Register the schema, or look it up. Returns the bytes before each encoded value."""
+        return self._id(client, subject, self._package.Schema(self._text, self._format))
+
+    def _id(self, client: Any, subject: str, schema: Any) -> bytes:
+        if self._register:
+            return b"\0" + int(client.register_schema(subject, schema)).to_bytes(4)
+        return b"\0" + int(client.lookup_schema(subject, schema).schema_id).to_bytes(4)
+
+    @abstractmethod
+    def _write(self, value: Any) -> bytes:
+        """Encode a value. Raises if it does not match. The error does not contain the value, which may be secret."""
+
+    @abstractmethod
+    def _reader(self, written: Written) -> Reader:
+        """Return the function that decodes the records of another schema, or of this one."""
+
+
+def json_text(schema: object, name: str) -> str | None:
+    """The text of a schema that is written in JSON, and is given as text, as a path or parsed."""
+    if schema is None:
+        return None
+    try:
+        text = schema.read_text("utf-8") if isinstance(schema, Path) else schema
+        text = text if isinstance(text, str) else json.dumps(text)
+        json.loads(text)
+    except (TypeError, ValueError) as error:
+        raise ValueError(
+            f"The schema is not JSON: {error}. Fix: pass {name}(…) the text, a dict, or the Path of a file."
+        ) from None
+    return text.strip()
