@@ -13,9 +13,12 @@ if TYPE_CHECKING:
     from redbroker.client.app.app import RedBroker as RedBroker
     from redbroker.client.app.context import Context as Context
     from redbroker.client.app.log_fields import add_log_fields as add_log_fields
+    from redbroker.client.app.queues.function import JobFunction as JobFunction
     from redbroker.client.app.queues.job import Job as Job
     from redbroker.client.app.queues.job import TryAgain as TryAgain
     from redbroker.client.app.queues.job_results import JobError as JobError
+    from redbroker.client.app.queues.sent_job import JobStatus as JobStatus
+    from redbroker.client.app.queues.sent_job import SentJob as SentJob
     from redbroker.client.app.retries import Retry as Retry
     from redbroker.client.connection import Connection as Connection
     from redbroker.client.consumer.config import RebalanceListener as RebalanceListener
@@ -65,6 +68,8 @@ HOMES = {
     "ErrorCode": "redbroker.errors",
     "Job": "redbroker.client.app.queues.job",
     "JobError": "redbroker.client.app.queues.job_results",
+    "JobFunction": "redbroker.client.app.queues.function",
+    "JobStatus": "redbroker.client.app.queues.sent_job",
     "JsonSchema": "redbroker.schemas.json_schema",
     "KafkaError": "redbroker.errors",
     "KeyContext": "redbroker.streams.operators.process",
@@ -75,6 +80,7 @@ HOMES = {
     "RedBroker": "redbroker.client.app.app",
     "Retry": "redbroker.client.app.retries",
     "Sent": "redbroker.client.types",
+    "SentJob": "redbroker.client.app.queues.sent_job",
     "SerializationError": "redbroker.client.errors",
     "SettingsError": "redbroker.config",
     "Stream": "redbroker.streams.stream",

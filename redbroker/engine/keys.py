@@ -131,10 +131,17 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
     references:<NAME>:<foreign key>  zset  partition (4 bytes) and key of each row that refers to it, scored by a hash
 
 
-Result of a job: rb:{r:ID}:result
+State and result of a job with `result=`: rb:{r:ID}:result
 
-    result         hash     value    what the worker's function returned or raised, see client/app/queues/results.py
-                            It expires. `result` is also the channel that announces it
+    result         hash     value     what the job returned or raised, see client/app/queues/job_results.py
+                            queue     the name of its queue
+                            sent      JSON of its sender: where the job is, see client/app/queues/sent_job.py
+                            attempt   the last one that has begun
+                            until     until when it counts as running, in ms since 1970
+                            progress  JSON that this attempt has reported
+                            error     why the last attempt has failed
+                            cancel    1 if it should not run, or not continue
+                            It expires. `result` is also the channel that announces `value` and `cancel`
 
 
 Answers to an app: rb:{answers:PROCESS}:records

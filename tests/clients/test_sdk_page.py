@@ -38,7 +38,7 @@ async def run(source: str, place: str, names: dict[str, Any]) -> None:
         await result
 
 
-@pytest.mark.parametrize("name", [PAGE.name, "schemas.md", "services.md"])
+@pytest.mark.parametrize("name", [PAGE.name, "jobs.md", "schemas.md", "services.md"])
 async def test_the_examples_of_the_page_run(valkey: Server, name: str) -> None:
     blocks = re.findall(r"^```python\n(.*?)^```", PAGE.with_name(name).read_text(), re.M | re.S)
     assert len(blocks) >= 4

@@ -30,14 +30,18 @@ INTERNAL = {
     "Connection": "api engine logs_risks",
     "Consumer": "async_class cancels_calls commits config membership",
     "Delivery": "__init__",
+    "FunctionSender": "queue signature",
     "JobError": "__init__",
+    "Job": "followed",
+    "JobFunction": "__init__ queue signature",
     "KeyContext": "__init__ is_by_clock timer",
     "Operation": "keep",
     "Producer": "async_class cancels_calls config sessions",
-    "Queue": "app begin keep_schedules options schedules workers",
+    "Queue": "app begin keep_schedules options result_type schedules workers",
     "RedBroker": "add calls clock config connection encode encode_bytes engine existing_topic failure"
-    " forget_parent is_running loop only_sending queues results runners running schemas serdes store streams"
-    " subscriptions thread to_bytes topics under_test working",
+    " forget_parent hooks is_running loop only_queues only_sending queues results runners running schemas serdes"
+    " store streams subscriptions thread to_bytes topics under_test working",
+    "SentJob": "__init__",
     "SessionWindows": "open_ms",
     "SettingsError": "__init__",
     "SlidingWindows": "open_ms",

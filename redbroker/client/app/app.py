@@ -19,7 +19,7 @@ import gc
 import inspect
 import logging
 import threading
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from datetime import datetime, timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
@@ -34,6 +34,7 @@ from redbroker.client.app.config import AppConfig
 from redbroker.client.app.distant_stores import DistantStores
 from redbroker.client.app.encoding import Encoding, as_bytes, cached_serializer, encode_parts, undeclared_serdes
 from redbroker.client.app.handler_call import CURRENT, sends
+from redbroker.client.app.hooks import Hook, Hooks
 from redbroker.client.app.orphaned_retries import warn_of_orphaned_retries
 from redbroker.client.app.outbox import Results
 from redbroker.client.app.own_topics import FOR_WORK
@@ -42,6 +43,7 @@ from redbroker.client.app.queues import durations
 from redbroker.client.app.queues.options import LOCK_MS_MIN, QueueOptions, level_names
 from redbroker.client.app.queues.queue import Queue
 from redbroker.client.app.queues.runner import QueueRunner
+from redbroker.client.app.queues.sent_job import SentJob
 from redbroker.client.app.retries import Retry
 from redbroker.client.app.runner import SubscriptionRunner
 from redbroker.client.app.runners import Runner
@@ -91,6 +93,7 @@ __all__ = ["RedBroker", "TypedTopic"]
 log = logging.getLogger(__name__)
 
 RETRY_JOBS = Retry()
+H = TypeVar("H", bound=Callable[..., Any])
 K = TypeVar("K", default=bytes)
 V = TypeVar("V", default=bytes)
 Key = TypeVar("Key", default=str)
@@ -129,7 +132,9 @@ class RedBroker:
         lines = app.topic("lines", value=str, partitions=4)
         app.metrics(CollectorRegistry())  # for Prometheus
 
-        mails = app.queue("mails", value=str)  # see docs/queues.md
+        mails = app.queue("mails", value=str)  # see docs/queues.md and docs/jobs.md
+        app.around_process(lambda: (yield))
+        app.around_job(lambda job: (yield))
 
         clicks = app.stream("clicks", partitions=4)  # see docs/streams.md
         clicks.join(app.table("users", partitions=4), lambda click, user: {**click, **user}).to("known-clicks")
@@ -139,7 +144,8 @@ class RedBroker:
             await t.send("lines", "first")
 
         async with app.sending():  # in a web server, if other processes have the handlers
-            await mails.send("ann")
+            sent = await mails.send("ann", result=True)
+            print(await app.job(sent.id).status())
 
         async with app.lifespan():  # in a web server that has them, too; a service calls app.run()
             await app.send("lines", "second")
@@ -158,6 +164,9 @@ class RedBroker:
         self.running: list[SubscriptionRunner] = []
         self.queues: dict[str, Queue[Any]] = {}
         self.working: list[QueueRunner] = []
+        self.only_queues: Collection[str] | None = None
+        """The queues whose jobs this process runs; None is all."""
+        self.hooks = Hooks()
         self.failure: BaseException | None = None
         patient = "max_block_ms" in self.config.model_fields_set
         self.calls = AppLoop(self, self.config.max_block_ms / 1000 if patient else None)
@@ -206,12 +215,15 @@ class RedBroker:
 
     def add(self, subscription: Subscription) -> None:
         """Register a subscription. `topic.subscribe` calls this."""
-        if self._stack is not None:
-            raise RuntimeError("The app is running, so it cannot add a handler. Fix: subscribe before it starts.")
+        self._check_not_running("a handler", "subscribe")
         topic, group = subscription.topic, subscription.group
         if any((each.topic, each.group) == (topic, group) for each in self.subscriptions):
             raise ValueError(f"Group {group!r} has a handler for topic {topic.name!r} already. Fix: use another group.")
         self.subscriptions.append(subscription)
+
+    def _check_not_running(self, what: str, fix: str) -> None:
+        if self._stack is not None:
+            raise RuntimeError(f"The app is running, so it cannot add {what}. Fix: {fix} before it starts.")
 
     @property
     def engine(self) -> Engine:
@@ -238,11 +250,12 @@ class RedBroker:
     def queue(
         self, name: str, *, value: type[V] = bytes, lock: durations.Duration = "1m",  # type: ignore[assignment]
         retry: Retry = RETRY_JOBS, dlq: bool | str | None = True, keep: durations.Duration = "1d",
-        partitions: int | None = None, priorities: bool = False,
+        partitions: int | None = None, priorities: bool = False, concurrency: int | None = None,
+        drain_s: float | None = None,
     ) -> Queue[V]:  # fmt: skip
         """Declare a job queue. Its jobs are records of a topic with this name, which the app creates at the start.
 
-        value       the type of the jobs' values, as for `topic`
+        value       the type of the jobs' values, as for `topic`. A queue with functions has none
         lock        how long a job is locked for one process, as "1m" or a number of seconds. The app renews the locks
                     of running jobs. If a process dies, another one can run its jobs after this time
         retry       when to run a failed job again. An attempt also counts if the process died. Default: 5 attempts
@@ -253,6 +266,7 @@ class RedBroker:
                     Redis master of a cluster cannot store so many jobs
         priorities  accept `send(priority="high")` and "low". These jobs are in topics of their own, `<name>.high` and
                     `<name>.low`
+        concurrency, drain_s  for all its functions together, as for `Queue.worker`
 
         emails = app.queue("emails", value=Email, lock="2m", retry=Retry(attempts=3))
         """
@@ -266,10 +280,27 @@ class RedBroker:
         topic = next(each for each in levels if each.name == name)
         dead_letters = f"{name}.dlq" if dlq is True else dlq or None
         options = QueueOptions(topic, tuple(levels), lock_ms, keep_ms, retry, dead_letters, value)
+        queue = Queue[V](self, options, concurrency, drain_s)
         for each in levels:
             self._declare(each)
-        queue = self.queues[name] = Queue[V](self, options)
+        self.queues[name] = queue
         return queue
+
+    def job(self, id: str) -> SentJob[Any]:
+        """Return a job that any process has sent with `result=True`, for `status`, `result` and `cancel`."""
+        return SentJob(str(id), self)
+
+    def around_job(self, hook: H) -> H:
+        """Register a generator that runs around each job of this process: see `redbroker.client.app.hooks`."""
+        self._check_not_running("a hook", "register it")
+        self.hooks.job.append(Hook(hook, "job"))
+        return hook
+
+    def around_process(self, hook: H) -> H:
+        """The same for the start and the end of a process that handles jobs or records."""
+        self._check_not_running("a hook", "register it")
+        self.hooks.process.append(Hook(hook))
+        return hook
 
     # --- streams -------------------------------------------------------------------------------------------------
 
@@ -546,6 +577,9 @@ class RedBroker:
                 with contextlib.suppress(KafkaError):  # no reason to stop: the check only logs warnings
                     subscribed = [(each.topic.name, each.group) for each in self.subscriptions]
                     await warn_of_orphaned_retries(self.connection.engine, subscribed)
+                if self.hooks.process:
+                    self.calls.started()  # plain hooks can send
+                    await stack.enter_async_context(self.hooks.around_process())
                 stack.push_async_callback(self._stop, self._begin(self._producer))
                 self._log_work()
             self._stack = stack.pop_all()
@@ -570,8 +604,9 @@ class RedBroker:
             for each in self.subscriptions
         ]
         self.working = [
-            QueueRunner(queue.options, worker, engine, self.clock, self, self.config)
+            QueueRunner(queue.options, worker, engine, self.clock, self, self.config, self.hooks.job)
             for queue in self.queues.values()
+            if self.only_queues is None or queue.name in self.only_queues
             for worker in queue.workers
         ]
         if self.topology.nodes:
@@ -625,14 +660,26 @@ class RedBroker:
         await stop(*tasks)
         self.running, self.working, self.streams = [], [], None
 
-    def run(self, *, http: str | None = None) -> None:
+    def _known_queues(self, names: Collection[str] | None) -> Collection[str] | None:
+        """The argument `queues`. Raises ValueError if this process cannot work on one of them."""
+        for name in [names] if isinstance(names, str) else names or ():
+            if name not in self.queues or not self.queues[name].workers:
+                known = ", ".join(each.name for each in self.queues.values() if each.workers) or "none"
+                raise ValueError(
+                    f"This process has no functions for the queue {name!r}, only for: {known}. Fix: import them."
+                )
+        return [names] if isinstance(names, str) else names
+
+    def run(self, *, http: str | None = None, queues: Collection[str] | None = None) -> None:
         """Run until SIGTERM or SIGINT, then finish running handlers, commit, and leave the groups.
 
         If a subscription fails, the app stops and raises its error. In another thread than the main one, signals remain
         with the main thread.
 
-        http   HOST:PORT for probes and metrics (docs/services.md). Default: the setting `app_http`. "": no port
+        http     HOST:PORT for probes and metrics (docs/services.md). Default: the setting `app_http`. "": no port
+        queues   run only the jobs of these queues. Default: all whose functions this process has imported
         """
+        self.only_queues = self._known_queues(queues)
         main = with_probes(self, http, self._run)
         try:
             asyncio.run(main)
@@ -714,11 +761,11 @@ class RedBroker:
 
         registry.register(AppMetrics(self))
 
-    def test(self, *, start: datetime | None = None) -> AppTest:
+    def test(self, *, start: datetime | None = None, queues: Collection[str] | None = None) -> AppTest:
         """Return a context manager that runs the app without a server: see `redbroker.client.app.testing`.
 
-        `start` is the first time of its clock, with a time zone. Default: 2026-01-01 in UTC.
+        `start` is the first time of its clock, with a time zone. Default: 2026-01-01 in UTC. `queues`: as for `run`.
         """
         from redbroker.client.app.testing import AppTest
 
-        return AppTest(self, start)
+        return AppTest(self, start, self._known_queues(queues))

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from redbroker.client.app.app_loop import AppLoop, LoopedApp
     from redbroker.client.app.outbox import Results
 
-__all__ = ["CURRENT", "HandlerCall", "sends"]
+__all__ = ["CURRENT", "HandlerCall", "returns_coroutine", "sends"]
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -118,10 +118,15 @@ def sends(
             return method(self, *args, **kwargs)
         return calls.run_async(functools.partial(method, self, *args, **kwargs))
 
+    return returns_coroutine(send)
+
+
+def returns_coroutine(function: T) -> T:
+    """Mark a function as async, so that `unittest.mock` and frameworks await it."""
     if sys.version_info >= (3, 12):
-        return inspect.markcoroutinefunction(send)
-    send._is_coroutine = asyncio.coroutines._is_coroutine  # type: ignore[attr-defined]
-    return send
+        return inspect.markcoroutinefunction(function)
+    function._is_coroutine = asyncio.coroutines._is_coroutine  # type: ignore[attr-defined]
+    return function
 
 
 def _after_fork() -> None:

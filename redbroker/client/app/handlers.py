@@ -5,7 +5,7 @@
     def bill(order: Order, dry_run: bool = False)   the value; a parameter with a default keeps its default
     functools.partial(bill, bank="north")           the value; bound arguments stay bound
 
-Workers of a queue have a `Job` instead of the context.
+Workers of a queue have a `Job` instead of the context. Its functions have arguments of their own: see `Arguments`.
 
 The call returns, or raises an `Exception`. `sys.exit()`, a `CancelledError` that the app did not cause, and other
 exceptions that are no `Exception` become a RuntimeError. Only KeyboardInterrupt and a cancellation by the app pass
@@ -18,12 +18,13 @@ import asyncio
 import contextlib
 import inspect
 import re
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, get_args
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Protocol, get_args
 
 from redbroker.client.app.context import Context
 from redbroker.client.app.django_connections import close_broken_connections, with_connections
 from redbroker.client.app.handler_call import CURRENT, HandlerCall
+from redbroker.client.app.hooks import Hook, around, around_plain
 from redbroker.client.app.threads import Threads
 from redbroker.client.clock import Clock
 from redbroker.client.errors import as_exception
@@ -39,16 +40,26 @@ LATE_MAX = 200
 """Calls that may still run in threads after `timeout_s`. With more, the app stops: threads cannot be cancelled."""
 
 
+class Arguments(Protocol):
+    """Turns the value of a job into the arguments of its function: `Signature`."""
+
+    @property
+    def needs_job(self) -> bool: ...
+    def bind(self, arguments: Any, job: Any) -> tuple[list[Any], dict[str, Any]]: ...
+
+
 class Handler:
     """A user's function for one record.
 
     Raises TypeError if it cannot be called with a value and a `kind` of context, or if it is a generator.
-    `is_cancelled` returns whether the app cancelled the current task.
+    `is_cancelled` returns whether the app cancelled the current task. `hooks` run around each call, and get the
+    context. Several handlers can share their `threads`.
     """
 
     def __init__(
         self, function: Callable[..., Any], timeout_s: float | None = None, clock: Clock | None = None,
-        is_cancelled: Callable[[], bool] = lambda: True, kind: type = Context,
+        is_cancelled: Callable[[], bool] = lambda: True, kind: type = Context, *, signature: Arguments | None = None,
+        hooks: Sequence[Hook] = (), threads: Threads | None = None,
     ) -> None:  # fmt: skip
         self.name = getattr(function, "__qualname__", type(function).__qualname__)
         if not callable(function):
@@ -61,17 +72,26 @@ class Handler:
         self._async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(inner)
         self.value_type: Any = Parameter.empty
         """The annotation of the value, if there is one."""
-        self._positions, self._names = self._arguments(parameters_of(function))
-        self._threads = Threads()
+        if signature is None:
+            self._positions, self._names = self._arguments(parameters_of(function))
+            needs_context = 1 in self._positions or 1 in self._names.values()
+        else:
+            needs_context = signature.needs_job
+        self.needs_context = needs_context or bool(hooks)
+        """Whether the function has a parameter for the context, or there are hooks."""
+        self._bind = self._by_signature if signature is None else signature.bind
+        self._loop_hooks = [each for each in hooks if self._async or each.is_async]
+        self._plain_hooks = [each for each in hooks if each not in self._loop_hooks]
+        self._threads = threads or Threads()
 
     def close(self) -> None:
         """End the threads of a function that is not async."""
         self._threads.close()
 
     @property
-    def needs_context(self) -> bool:
-        """Whether the function has a parameter for the context."""
-        return 1 in self._positions or 1 in self._names.values()
+    def can_stop(self) -> bool:
+        """Whether a cancellation ends the call."""
+        return self._async
 
     async def run(self, value: Any, context: Any, results: Results | None = None) -> Any:
         """Call the function and return its result, when all that it sends is stored, or is in `results`.
@@ -86,7 +106,11 @@ class Handler:
             limited = self._clock.timeout(self._timeout_s) if self._timeout_s else contextlib.nullcontext()
             async with limited as limit:
                 call.limit = limit
-                result = await self._call((value, context))
+                if self._loop_hooks:
+                    async with around(self._loop_hooks, context):
+                        result = await self._call(value, context)
+                else:
+                    result = await self._call(value, context)
                 await call.finish()
                 return result
         except TimeoutError as error:
@@ -119,16 +143,25 @@ class Handler:
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    async def _call(self, available: tuple[Any, Any]) -> Any:
-        args = [available[each] for each in self._positions]
-        kwargs = {name: available[each] for name, each in self._names.items()}
+    async def _call(self, value: Any, context: Any) -> Any:
+        args, kwargs = self._bind(value, context)
         if self._async:
             await close_broken_connections()
             return await self._function(*args, **kwargs)
-        result = await self._threads.run(with_connections, self._function, *args, **kwargs)
+        result = await self._threads.run(with_connections, self._call_plain, args, kwargs, context)
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise TypeError(f"{self.name} returned a generator, which runs nothing. Fix: return a value.")
         return await result if inspect.isawaitable(result) else result  # an async function in a wrapper that is not
+
+    def _call_plain(self, args: list[Any], kwargs: dict[str, Any], context: Any) -> Any:
+        if not self._plain_hooks:
+            return self._function(*args, **kwargs)
+        with around_plain(self._plain_hooks, context):
+            return self._function(*args, **kwargs)
+
+    def _by_signature(self, *available: Any) -> tuple[list[Any], dict[str, Any]]:
+        args = [available[each] for each in self._positions]
+        return args, {name: available[each] for name, each in self._names.items()}
 
     def _arguments(self, parameters: list[Parameter]) -> tuple[list[int], Mapping[str, int]]:
         """Which arguments to pass by position and by name: 0 is the value, 1 the context."""

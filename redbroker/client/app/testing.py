@@ -13,11 +13,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol
 
+from redbroker.client.app.queues.options import level_names
+from redbroker.client.app.queues.signature import function_of
 from redbroker.client.clock import Clock, ManualClock
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.aborted import hide_aborted
@@ -33,6 +35,7 @@ from redbroker.wire.records import iter_records, read_header
 
 if TYPE_CHECKING:
     from redbroker.client.app.app_schemas import AppSchemas
+    from redbroker.client.app.queues.function import JobFunction
     from redbroker.client.app.runners import Runner
     from redbroker.client.app.subscription import DeclaredTopic
     from redbroker.engine.cluster.topic import Topic
@@ -47,7 +50,7 @@ HANGING_STEP_S = 0.02
 """The same before the clock moves, and after a step in which a handler has taken longer."""
 CHECKS_MIN = 25
 POLL_S = 0.002
-ALL_BYTES = 1 << 30
+ALL_BYTES, ALL_JOBS = 1 << 30, 1 << 20
 
 
 class AppUnderTest(Protocol):
@@ -56,6 +59,7 @@ class AppUnderTest(Protocol):
     connection: Connection
     clock: Clock
     under_test: bool
+    only_queues: Collection[str] | None
     failure: BaseException | None
     schemas: AppSchemas
 
@@ -99,6 +103,7 @@ class AppTest:
 
         app = RedBroker()
         lines = app.topic("lines", value=str, partitions=1)
+        greet = app.queue("greetings").function(name="greet")(lambda name: print(name))
         async with app.test() as t:
             await t.send("lines", "first")  # returns when the handlers have finished
             await lines.send("second")
@@ -106,10 +111,12 @@ class AppTest:
             await t.advance(60)  # moves the clock, and runs the retries of that minute
             assert await t.sent("lines") == ["first", "second"]
             assert [record.offset for record in await t.records("lines")] == [0, 1]
+            await greet.send("ann")
+            assert await t.jobs(greet) == [{"name": "ann"}]
     """
 
-    def __init__(self, app: AppUnderTest, start: datetime | None = None) -> None:
-        self._app = app
+    def __init__(self, app: AppUnderTest, start: datetime | None = None, queues: Collection[str] | None = None) -> None:
+        self._app, self._queues = app, queues
         if start is not None and start.tzinfo is None:
             raise ValueError(f"start = {start!r} has no time zone. Fix: app.test(start=datetime(…, tzinfo=UTC)).")
         self.clock = ManualClock() if start is None else ManualClock(round(start.timestamp() * 1000))
@@ -129,11 +136,11 @@ class AppTest:
     async def __aenter__(self) -> AppTest:
         app, before = self._app, (self._app.connection, self._app.clock)
         app.connection, app.clock = MemoryConnection(self.clock, app.connection.settings), self.clock
-        app.under_test = True
+        app.under_test, app.only_queues = True, self._queues
 
         def restore() -> None:
             app.connection, app.clock = before
-            app.under_test = False
+            app.under_test, app.only_queues = False, None
 
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(restore)
@@ -193,6 +200,16 @@ class AppTest:
     async def sent(self, topic: str) -> list[Any]:
         """Return the values of all records of a topic."""
         return [record.value for record in await self.records(topic)]
+
+    async def jobs(self, function: JobFunction[..., Any, Any]) -> list[dict[str, Any]]:
+        """Return the arguments of all jobs of a function, by name: those in its queue, then the delayed ones."""
+        topics = [topic for name in level_names(function.queue.name) if (topic := self.engine.topics.get(name))]
+        partitions = [(topic, number) for topic in topics for number in range(topic.partitions)]
+        values = [record.value for each in partitions for record in await self._partition(*each)]
+        for topic, number in partitions:
+            delayed = await self.engine.delayed.next(topic, number, ALL_JOBS)
+            values += [record.value for each in delayed for record in iter_records(each.batch)]
+        return [function.signature.decode(each) for each in values if function_of(each) == function.name]
 
     async def settle(self) -> None:
         """Wait until every record that is due is done. Raises what stopped the app, or TimeoutError after 10 s."""

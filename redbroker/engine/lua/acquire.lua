@@ -8,7 +8,8 @@
 --
 -- One record can be the reason that a whole range fails. So from half of `attempts_max` on, a member gets fewer records
 -- each time, and the last attempt of a record is for it alone. With `one_by_one`, members release only the records that
--- have failed. Then this only applies to records whose lock has ended.
+-- have failed. Then this only applies to records whose lock has ended. If members allow some records fewer attempts,
+-- `alone_from` is the first attempt that can be the last one.
 --
 -- After `attempts_max`, records are finished. With `dead_letters`, the caller first copies them to the dead-letter
 -- topic; then it accepts them with the owner in the result.
@@ -24,7 +25,7 @@
 --
 -- KEYS     state shares held due delayed
 -- ARGV     topic_id group owner begin:int limit:int most:int whole:int
--- ARGV     lock_ms:int attempts_max:int in_flight_max:int dead_letters:int one_by_one:int
+-- ARGV     lock_ms:int attempts_max:int in_flight_max:int dead_letters:int one_by_one:int alone_from:int
 -- RETURNS  leader_epoch next wait_ms delayed_ms range...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock share_ranges delayed allow_when_full
@@ -41,7 +42,7 @@ in_flight = in_flight or 0
 
 local now = clock()
 local removed, added, ranges, count = {}, {}, {}, 0
-local few_from, alone = math.max(2, math.ceil(attempts_max / 2)), false
+local few_from, alone = math.max(2, math.ceil(alone_from / 2)), false
 
 local function lock(first, last, attempts, new_owner, expired)
   add_range(added, first, last, attempts, now + lock_ms, new_owner)
@@ -52,7 +53,7 @@ end
 -- Returns how many records of a range the member gets.
 local function share_out(length, attempts, old_owner)
   if one_by_one == 1 and old_owner == FREE then return length end
-  if attempts + 1 == attempts_max and attempts_max > 2 then
+  if attempts + 1 >= alone_from and alone_from > 2 then
     alone = count == 0
     return alone and 1 or 0
   end

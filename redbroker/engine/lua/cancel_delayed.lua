@@ -4,15 +4,16 @@
 --
 -- `id` has 16 characters, and is the same if the call is repeated. Then `cancelled` is the same for two minutes.
 -- `record` is the id of the record, and `batch` has it if it was not in the log. A repeated call returns neither.
+-- If `only` is not empty, a record with another id stays.
 --
 -- KEYS     shares held delayed delayed_batches unique
--- ARGV     group unique_key id
+-- ARGV     group unique_key id only
 -- RETURNS  cancelled record batch
 -- USES     clock share_ranges delayed
 
 if is_done(delayed, id) then return {1, '', ''} end
 local record, offset = string.match(redis.call('HGET', unique, unique_key) or '', '^(%S+) (%-?%d+)')
-if not record then return {0, '', ''} end
+if not record or (only ~= '' and record ~= only) then return {0, '', ''} end
 
 local function is_too_late()
   local next_offset = share_of(shares, group)

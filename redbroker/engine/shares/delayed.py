@@ -131,16 +131,18 @@ class Delayed:
         found: bytes = await self._write(topic, "delay", names, words)
         return found.decode()
 
-    async def cancel(self, topic: Topic, number: int, group: str, unique: str, *, id: str) -> CancelledRecord | None:
+    async def cancel(
+        self, topic: Topic, number: int, group: str, unique: str, *, id: str, only: str = ""
+    ) -> CancelledRecord | None:
         """Cancel the record with a unique key. Returns None if there is none, or if a member of the group handles it.
 
-        If it was appended, it stays in the log, but `begin` returns False.
+        If it was appended, it stays in the log, but `begin` returns False. `only`: the id that it must have.
 
         Repeat a failed call with the same `id`, a new one for each cancellation.
         """
         keys, held = self._keys(topic, number), ShareKeys(self._prefix, TopicPartition(topic.name, number), group).held
         names = keys.shares, held, keys.delayed, keys.delayed_batches, keys.unique
-        cancelled, record, batch = await self._write(topic, "cancel_delayed", names, (group, unique, id))
+        cancelled, record, batch = await self._write(topic, "cancel_delayed", names, (group, unique, id, only))
         return CancelledRecord(record.decode(), batch) if cancelled else None
 
     async def find(self, place: Place, group: str) -> tuple[Found, int]:

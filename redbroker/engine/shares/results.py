@@ -1,13 +1,17 @@
-"""The results of jobs, for their senders: `engine.results`.
+"""The states and results of jobs, for any process: `engine.results`.
 
-store ─► store_result.lua ─► Redis keeps the result for an hour ─► wait
+    note ─► begin ─► note, while it runs ─► store ─► Redis keeps the result for an hour ─► wait, read
+      └── cancel ──┴── wait_for_cancel
+
+All calls can be repeated.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.engine.keys import ResultKeys
 from redbroker.engine.scripts import script
@@ -20,7 +24,11 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
 
 TTL_MS = 3_600_000
-"""How long Redis keeps a result."""
+"""How long Redis keeps a result, unless its sender chooses a time."""
+UNFINISHED_MS = 30 * 86_400_000
+"""How long it keeps the state of a job that could start, but does not. Some jobs end without a result."""
+CANCEL_CHECK_S = 5.0
+"""How often `wait_for_cancel` asks without an announcement."""
 CHECK_S, CHECK_S_MAX = 1.0, 5.0
 """When `wait` first asks whether a result can still come. Then each time is twice as long."""
 RETRY_S = 0.2
@@ -32,15 +40,72 @@ async def nothing() -> None:
     """The default of `wait`: a result can always come."""
 
 
+class StoredJob(NamedTuple):
+    """What Redis has of a job at its time `now_ms`; keys.py describes the fields."""
+
+    now_ms: int
+    value: bytes | None
+    queue: str
+    sent: bytes | None
+    attempt: int
+    is_running: bool
+    progress: bytes | None
+    error: str | None
+    cancel: bool
+
+
 class Results:
-    """Stores results, and waits for them."""
+    """Stores states and results, and waits for them."""
 
     def __init__(self, storage: Storage, announcements: Announcements, settings: Settings) -> None:
         self._storage, self._announcements, self._prefix = storage, announcements, settings.key_prefix
 
-    async def store(self, job_id: str, value: bytes) -> None:
+    async def begin(
+        self, job_id: str, queue: str, attempt: int, *, lock_ms: int, keep_ms: int, if_cancelled: bytes
+    ) -> bool:
+        """An attempt begins. Returns False if the job was cancelled; then `if_cancelled` is its result."""
+        words = queue, attempt, lock_ms, UNFINISHED_MS, keep_ms, if_cancelled
+        return not await self._storage.run(script("begin_job"), (self._key(job_id),), words)
+
+    async def note(self, job_id: str, *, lock_ms: int = -1, delay_ms: int = 0, **fields: str | bytes) -> bool:
+        """Store fields of a job that can start in `delay_ms`. Returns whether it should be cancelled.
+
+        `lock_ms`: from now on, it counts as running for so long.
+        """
+        words = lock_ms, UNFINISHED_MS + delay_ms, *(word for field in fields.items() for word in field)
+        return bool(await self._storage.run(script("change_job"), (self._key(job_id),), words))
+
+    async def store(self, job_id: str, value: bytes, keep_ms: int = TTL_MS, *, cancelled: bool = False) -> None:
         """Store a result. A later one replaces it."""
-        await self._storage.run(script("store_result"), (ResultKeys(self._prefix, job_id).result,), (value, TTL_MS))
+        await self._storage.run(script("store_result"), (self._key(job_id),), (value, keep_ms, int(cancelled)))
+
+    async def cancel(self, job_id: str, if_cancelled: bytes) -> bool:
+        """Cancel a job, or notify the process that runs it. Returns False if it is unknown, or has a result."""
+        return bool(await self._storage.run(script("cancel_job"), (self._key(job_id),), (if_cancelled,)))
+
+    async def read(self, job_id: str) -> StoredJob | None:
+        """All that is stored of a job."""
+        now_ms, *words = await self._storage.run(script("read_job"), (self._key(job_id),), ())
+        if not words:
+            return None
+        field = dict(zip(words[::2], words[1::2], strict=True)).get
+        error = field(b"error")
+        return StoredJob(
+            now_ms, field(b"value"), field(b"queue", b"").decode(), field(b"sent"), int(field(b"attempt", 0)),
+            int(field(b"until", 0)) > now_ms, field(b"progress"), error and error.decode(errors="replace"),
+            field(b"cancel") is not None,
+        )  # fmt: skip
+
+    async def wait_for_cancel(self, job_id: str) -> None:
+        """Return when a job should be cancelled. While Redis is unreachable, the wait continues."""
+        key = self._key(job_id)
+        self._announcements.watch(key)
+        while True:
+            counter = self._announcements.counter(key)
+            with contextlib.suppress(KafkaError):
+                if await self._storage.call(key, "HEXISTS", key, "cancel"):
+                    return
+            await self._announcements.wait({key: counter}, 1, CANCEL_CHECK_S)
 
     async def wait(
         self, job_id: str, timeout_s: float, instead: Callable[[], Awaitable[bytes | None]] = nothing
@@ -50,7 +115,7 @@ class Results:
         `instead` is asked now and then, and at the end. If no result can come any more, it returns what this returns.
         While Redis is unreachable, the wait continues. Raises KafkaError if it is still unreachable at the end.
         """
-        key, now_s = ResultKeys(self._prefix, job_id).result, asyncio.get_running_loop().time
+        key, now_s = self._key(job_id), asyncio.get_running_loop().time
         end_s, pause_s = now_s() + timeout_s, CHECK_S
         check_s = now_s() + pause_s
         self._announcements.watch(key)
@@ -77,3 +142,6 @@ class Results:
     async def _read(self, key: bytes) -> bytes | None:
         found: bytes | None = await self._storage.call(key, "HGET", key, "value")
         return found
+
+    def _key(self, job_id: str) -> bytes:
+        return ResultKeys(self._prefix, job_id).result

@@ -46,7 +46,8 @@ class ShareLimits(NamedTuple):
     """The limits of a share group. `in_flight_max` is for the records of one partition that are not finished.
 
     `dead_letters`: records that are rejected, or fail `attempts_max` times, must be copied before they are finished.
-    `one_by_one`: if a record fails, only this one is released. See acquire.lua.
+    `one_by_one`: if a record fails, only this one is released.
+    `alone_from`: the first attempt that can be the last one, if that is not `attempts_max`. See acquire.lua.
     """
 
     lock_ms: int = 30_000
@@ -54,6 +55,7 @@ class ShareLimits(NamedTuple):
     in_flight_max: int = 2_000
     dead_letters: bool = False
     one_by_one: bool = False
+    alone_from: int | None = None
 
     @classmethod
     def of(cls, settings: Settings) -> ShareLimits:
@@ -159,7 +161,8 @@ class SharePartition:
             (self.partition.keys.state, self.partition.keys.shares, self.keys.held, self.keys.due,
              self.partition.keys.delayed),
             (self.partition.topic.hex, self.group, f"={member}", begin, end, most, int(whole), limits.lock_ms,
-             limits.attempts_max, limits.in_flight_max, int(limits.dead_letters), int(limits.one_by_one)),
+             limits.attempts_max, limits.in_flight_max, int(limits.dead_letters), int(limits.one_by_one),
+             limits.alone_from or limits.attempts_max),
         )  # fmt: skip
         return Acquired(leader_epoch, next_offset, wait_ms, delayed_ms, [AcquiredRange._make(each) for each in ranges])
 

@@ -81,7 +81,7 @@ def result_of(declared: Any, handler: Callable[..., Any], kind: str) -> str:
             return "logged" if app.subscriptions[0].check_handler() else "silent"
         queue = app.queue("orders", value=declared)
         queue.worker(handler)
-        return "logged" if queue.workers[0].check_annotation() else "silent"
+        return "logged" if queue.workers[0].check_annotation(queue.options.value_type) else "silent"
     except TypeError as error:
         assert "Fix: annotate it with" in str(error)
         return "raises"

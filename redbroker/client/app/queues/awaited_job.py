@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.shares.delayed import Place
 
-__all__ = ["AwaitedJob", "cancelled"]
+__all__ = ["AwaitedJob", "cancelled", "lost"]
 
 GONE = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 REASONS = {
@@ -68,7 +68,7 @@ class AwaitedJob:
         except KafkaError as error:
             if error.code not in GONE:
                 raise
-            return encode_error(text(self._place.id, self._queue, "lost"))
+            return lost(self._place.id, self._queue)
 
     async def _stores_result(self, offset: int) -> bool:
         """Whether the worker will store a result. Jobs with a unique text have a batch of their own."""
@@ -86,6 +86,11 @@ class AwaitedJob:
 def cancelled(id: str, queue: str) -> bytes:
     """What the sender of a cancelled job receives."""
     return encode_error(text(id, queue, "cancelled"))
+
+
+def lost(id: str, queue: str) -> bytes:
+    """What the sender of a job receives whose topic is gone."""
+    return encode_error(text(id, queue, "lost"))
 
 
 def text(id: str, queue: str, found: str) -> str:

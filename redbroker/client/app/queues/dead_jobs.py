@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.background import Tasks
+from redbroker.client.app.queues.job_processor import UnfinishedJob
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.reader import Delivery, is_hidden
 from redbroker.engine.shares.shares import EXHAUSTED
@@ -21,23 +22,11 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import Log
     from redbroker.engine.shares.shares import AcquiredRange, SharePartition
 
-__all__ = ["DeadJobs", "UnfinishedJob"]
+__all__ = ["DeadJobs"]
 
 log = logging.getLogger(__name__)
 
 READ_BYTES = 1 << 20
-
-
-class UnfinishedJob(Exception):
-    """No process that began this job has finished it, or the job was rejected."""
-
-    def __init__(self, dead: AcquiredRange) -> None:
-        super().__init__(
-            f"{dead.attempts} attempts ended without a result. For longer than the lock, the processes of the workers"
-            " were dead or blocked, or could not reach Redis."
-            if dead.owner == EXHAUSTED
-            else "A worker that uses a Kafka client has rejected this job."
-        )
 
 
 class DeadJobs:
@@ -80,5 +69,5 @@ class DeadJobs:
             batches = [each for each in result.batches if not is_hidden(each, result.aborted)]
             found = Delivery(batches, [dead._replace(first_offset=offset)])
             for record, _ in self._decoder.records(topic.name, number, found):
-                await self._processor.bury(record, dead.attempts, UnfinishedJob(dead))
+                await self._processor.bury(record, dead.attempts, UnfinishedJob(dead.attempts, dead.owner != EXHAUSTED))
             offset = result.batches[-1].next_offset

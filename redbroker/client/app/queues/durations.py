@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from redbroker.units import time_ms
 
-__all__ = ["Duration", "in_ms"]
+__all__ = ["MAX_MS", "Duration", "in_ms"]
 
 Duration = str | float | timedelta
 MAX_MS = 100 * 365 * 86_400_000

@@ -3,6 +3,8 @@
     returns ──► its result is stored, if the sender wants it ──► accepted
     raises  ──► attempts left: released, and locked again after the pause of `Retry`
              └── none, or it cannot be decoded: stored in the dead-letter topic, then accepted
+    is cancelled ──► accepted
+    calls what this process does not know ──► returned, for a process with another version of the app
 
 The job remains locked until one of these is done. So if this process dies, another one continues.
 """
@@ -10,23 +12,27 @@ The job remains locked until one of these is done. So if this process dies, anot
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.client.app.copies import ByteSender, send_to_dlq
 from redbroker.client.app.error_text import LoggedTracebacks, cause_of, line_of
 from redbroker.client.app.handlers import Handler
 from redbroker.client.app.log_fields import LogFields, of_job
 from redbroker.client.app.processor import Counts
-from redbroker.client.app.queues.job import Job, TryAgain, id_of, wants_result
+from redbroker.client.app.queues.attempt import Attempt
+from redbroker.client.app.queues.job import Job, TryAgain, wants_result
 from redbroker.client.app.queues.job_results import encode_error, encode_result, result_type
-from redbroker.client.app.queues.repeated import repeated
-from redbroker.client.app.retries import origin_of
+from redbroker.client.app.queues.signature import Signature, UnknownCall, function_of
+from redbroker.client.app.queues.worker import ONLY
+from redbroker.client.app.retries import Retry, origin_of
+from redbroker.client.app.threads import Threads
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import opentelemetry, processing, record_error
 from redbroker.types import record_name
 
 if TYPE_CHECKING:
+    from redbroker.client.app.hooks import Hook
     from redbroker.client.app.queues.locked_partition import LockedJob
     from redbroker.client.app.queues.options import QueueOptions
     from redbroker.client.app.queues.worker import Worker
@@ -34,9 +40,36 @@ if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
     from redbroker.engine.shares.results import Results
 
-__all__ = ["JobProcessor"]
+__all__ = ["JobProcessor", "UnfinishedJob"]
 
 log = logging.getLogger(__name__)
+
+DEPLOY_MS = 3_600_000
+"""For so long, a job waits for a process that knows its function and arguments. Then it fails."""
+UNKNOWN_PAUSE_MS = 5_000
+UNKNOWN_LOGGED_MAX = 100
+
+
+class UnfinishedJob(Exception):
+    """No process that began this job has finished it, or the job was rejected."""
+
+    def __init__(self, attempts: int, rejected: bool = False) -> None:
+        super().__init__(
+            "A worker that uses a Kafka client has rejected this job."
+            if rejected
+            else f"{attempts} attempts ended without a result. For longer than the lock, the processes of the workers"
+            " were dead or blocked, or could not reach Redis."
+        )
+
+
+class Callee(NamedTuple):
+    """A `Target` that is ready for calls."""
+
+    name: str
+    handler: Handler
+    retry: Retry
+    signature: Signature | None
+    result_type: Any
 
 
 class JobProcessor:
@@ -44,12 +77,21 @@ class JobProcessor:
 
     def __init__(
         self, queue: QueueOptions, worker: Worker, clock: Clock, sender: ByteSender, results: Results,
-        is_cancelled: Callable[[], bool],
+        is_cancelled: Callable[[], bool], hooks: Sequence[Hook],
     ) -> None:  # fmt: skip
-        self._queue, self._sender, self._results = queue, sender, results
-        self._result_type = result_type(worker.function)
-        self._handler = Handler(worker.function, worker.timeout_s, clock, is_cancelled, Job)
-        self._needs_job = self._handler.needs_context
+        self._queue, self._clock, self._sender, self._results = queue, clock, sender, results
+        self._threads = Threads()  # of all functions: each thread may have a connection to a database
+        self._callees = dict[str, Callee]()
+        for name, each in worker.targets.items():
+            handler = Handler(
+                each.function, each.timeout_s, clock, is_cancelled, Job, signature=each.signature, hooks=hooks,
+                threads=self._threads,
+            )  # fmt: skip
+            self._callees[name] = Callee(name, handler, each.retry, each.signature, result_type(each.function))
+        self._only = self._callees.get(ONLY)
+        self._unknown = set[str]()  # reasons that were logged
+        self.attempts = set[Attempt]()
+        """Those at jobs with `result=` that run now."""
         self._tracebacks = LoggedTracebacks()
         self._traces = opentelemetry() is not None
         self.counts = Counts()
@@ -57,8 +99,8 @@ class JobProcessor:
         """Failed jobs with their exceptions, if a test sets a list."""
 
     def close(self) -> None:
-        """End the threads of a function that is not async."""
-        self._handler.close()
+        """End the threads of functions that are not async."""
+        self._threads.close()
 
     async def process(self, job: LockedJob) -> None:
         """Return when the job is acknowledged, or when that is on its way."""
@@ -71,35 +113,79 @@ class JobProcessor:
 
     async def _process(self, job: LockedJob, span: Any) -> None:
         record = job.record
+        attempt = Attempt(self._results, self._queue, record) if record.headers and wants_result(record) else None
         try:
-            if record.value.__class__ is BrokenBatchError:
-                raise record.value
-            value = self._queue.topic.decode(record).value
+            callee, value = self._decode(record)
         except Exception as error:
             error.__traceback__ = None  # it contains none of the user's code
-            await self._failed(job, error)  # during a deployment, other processes may already know the type
+            await self._undecodable(job, attempt, error)
             return
-        self._handler.check_threads()
+        handler = callee.handler
+        handler.check_threads()
+        if attempt is not None and not await attempt.begin(min(job.attempt, callee.retry.attempts)):
+            job.finish()
+            return
+        if job.attempt > callee.retry.attempts:
+            await self.bury(record, job.attempt - 1, UnfinishedJob(job.attempt - 1))
+            job.finish()
+            return
+        context = None
+        if handler.needs_context:
+            context = Job(record, job.attempt, callee.name)
+            context.followed = attempt
         try:
-            result = await self._handler.run(value, Job(record, job.attempt) if self._needs_job else None)
+            if attempt is None:
+                await handler.run(value, context)
+            else:
+                with attempt.running(self.attempts, can_stop=handler.can_stop):
+                    result = await handler.run(value, context)
         except Exception as error:
             if span is not None:
                 record_error(span, error)
-            await self._failed(job, error)
+            await self._failed(job, attempt, callee.retry, error)
             return
-        if record.headers and wants_result(record):
-            await self._store_result(record, encode_result(result, self._result_type))
+        if attempt is not None:
+            await attempt.end(encode_result(result, callee.result_type))
         self.counts.handled += 1
         job.finish()
 
-    async def _failed(self, job: LockedJob, error: Exception) -> None:
+    def _decode(self, record: ConsumerRecord) -> tuple[Callee, Any]:
+        """The function of a job, and its value or arguments."""
+        if record.value.__class__ is BrokenBatchError:
+            raise record.value
+        if self._only is not None:
+            return self._only, self._queue.topic.decode(record).value
+        name = function_of(record.value)
+        callee = self._callees.get(name)
+        if callee is None or callee.signature is None:
+            raise UnknownCall(f"Queue {self._queue.name} has no function {name[:100]!r} in this process.")
+        return callee, callee.signature.decode(record.value)
+
+    async def _undecodable(self, job: LockedJob, attempt: Attempt | None, error: Exception) -> None:
+        """During a deployment, other processes may already know the type or the function, or may still know it."""
+        if isinstance(error, UnknownCall) and abs(self._clock.now_ms() - job.record.timestamp_ms) < DEPLOY_MS:
+            job.finish("return", UNKNOWN_PAUSE_MS)
+            if str(error) not in self._unknown and len(self._unknown) < UNKNOWN_LOGGED_MAX:
+                self._unknown.add(str(error))
+                log.warning("%s: %s Such jobs wait an hour for another version of the app.", job.name, error)
+        elif attempt is not None and not await attempt.begin(job.attempt):
+            job.finish()
+        else:
+            await self._failed(job, attempt, self._queue.retry, error)
+
+    async def _failed(self, job: LockedJob, followed: Attempt | None, retry: Retry, error: Exception) -> None:
         """Release a failed job for its next attempt, or make it a dead letter."""
-        retry, attempt, record = self._queue.retry, job.attempt, job.record
+        attempt, record, pause_ms = job.attempt, job.record, None
         if isinstance(error, TryAgain) and attempt < retry.attempts:
             pause_ms = error.delay_ms
         elif retry.again(attempt, error) and not isinstance(error, BrokenBatchError):
             pause_ms = round(retry.pause_s(attempt) * 1000)
-        else:
+        if followed is not None and not await followed.failed(cause_of(error), pause_ms):
+            log.info("%s was cancelled while it ran.", job.name)
+            await followed.end(None)
+            job.finish()
+            return
+        if pause_ms is None:
             await self.bury(record, attempt, error)
             job.finish()
             return
@@ -134,9 +220,5 @@ class JobProcessor:
                 exc_info=self._tracebacks.new(error),
             )  # fmt: skip
         if wants_result(record):
-            await self._store_result(record, encode_error(error))
+            await Attempt(self._results, self._queue, record).end(encode_error(error))
         self.counts.dead += 1
-
-    async def _store_result(self, record: ConsumerRecord, result: bytes) -> None:
-        """Store what the sender receives. While Redis is unreachable, this is repeated until the job is cancelled."""
-        await repeated(lambda: self._results.store(id_of(record), result))

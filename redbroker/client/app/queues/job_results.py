@@ -15,9 +15,10 @@ from redbroker.client.app.error_text import cause_of
 from redbroker.client.serializers import JSON, serializer_for
 from redbroker.streams.serdes import Serde
 
-__all__ = ["JobError", "decode_result", "encode_error", "encode_result", "result_type"]
+__all__ = ["JobError", "decode_result", "encode_error", "encode_result", "has_succeeded", "result_type"]
 
 BYTES_MAX = 1 << 20
+SUCCEEDED = "The job has succeeded, but"
 UNTYPED = (None, Any, inspect.Signature.empty)
 
 
@@ -52,12 +53,10 @@ def encode_result(value: Any, kind: Any) -> bytes:
     try:
         encoded = serializer(value.__class__ if kind is Any else kind).encode(value)
     except Exception as error:
-        return encode_error(f"The job has succeeded, but its result cannot be stored: {error}")
+        return encode_error(f"{SUCCEEDED} its result cannot be stored: {error}")
     assert encoded is not None
     if len(encoded) > BYTES_MAX:
-        return encode_error(
-            f"The job has succeeded, but its result has {len(encoded):,} bytes, and at most {BYTES_MAX:,} are stored."
-        )
+        return encode_error(f"{SUCCEEDED} its result has {len(encoded):,} bytes, and at most {BYTES_MAX:,} are stored.")
     return b"=" + encoded
 
 
@@ -67,10 +66,15 @@ def encode_error(error: BaseException | str) -> bytes:
     return b"!" + text.encode(errors="replace")[:BYTES_MAX]
 
 
+def has_succeeded(stored: bytes) -> bool:
+    """Whether the function has returned, also if its result could not be stored."""
+    return not stored.startswith(b"!") or stored.startswith(SUCCEEDED.encode(), 1)
+
+
 def decode_result(stored: bytes, kind: Any) -> Any:
     """Return the result, or raise JobError."""
     if stored.startswith(b"!"):
         raise JobError(stored[1:].decode(errors="replace"))
     if not stored.startswith(b"="):
-        raise JobError("The job has succeeded, but only a later version of RedBroker can read its result")
+        raise JobError(f"{SUCCEEDED} only a later version of RedBroker can read its result")
     return serializer(kind).decode(stored[1:]) if len(stored) > 1 else None

@@ -67,10 +67,11 @@ class QueueOptions:
         """None: a failed job waits in its topic."""
         return ()
 
-    @property
-    def limits(self) -> ShareLimits:
-        """The limits of the share group."""
-        return ShareLimits(self.lock_ms, self.retry.attempts, IN_FLIGHT_MAX, dead_letters=True, one_by_one=True)
+    def limits(self, attempts_max: int, alone_from: int) -> ShareLimits:
+        """The limits of the share group, with `Worker.attempts`."""
+        return ShareLimits(
+            self.lock_ms, attempts_max, IN_FLIGHT_MAX, dead_letters=True, one_by_one=True, alone_from=alone_from
+        )
 
     @property
     def group_configs(self) -> dict[str, str]:

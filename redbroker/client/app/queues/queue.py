@@ -7,6 +7,8 @@ async def send(mail: Email) -> None: ...
 
 await emails.send(Email("ann"))                             # now
 await emails.send(Email("ann"), delay="30m")                # later: waits in Redis, outside of the topic
+
+A queue without `value=` can have many functions instead of one worker: see function.py.
 """
 
 from __future__ import annotations
@@ -15,28 +17,29 @@ import asyncio
 import functools
 import logging
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, Protocol, cast
 
 from typing_extensions import TypeVar
 
-from redbroker.client.app.app_loop import LoopedApp
 from redbroker.client.app.handler_call import sends
-from redbroker.client.app.outbox import DelayedJob, Results
+from redbroker.client.app.outbox import DelayedJob
 from redbroker.client.app.queues.awaited_job import AwaitedJob
 from redbroker.client.app.queues.blocking_queue import BlockingQueue
+from redbroker.client.app.queues.declaration import FunctionDeclaration
 from redbroker.client.app.queues.durations import Duration, in_ms
-from redbroker.client.app.queues.job import ID, RESULT, UNIQUE
-from redbroker.client.app.queues.job_results import decode_result, result_type
+from redbroker.client.app.queues.job import ID, RESULT, UNIQUE, result_keep_ms
+from redbroker.client.app.queues.job_results import result_type
 from redbroker.client.app.queues.options import level_names
 from redbroker.client.app.queues.repeated import repeated
-from redbroker.client.app.queues.sent_job import SentJob
+from redbroker.client.app.queues.sent_job import JobApp, Origin, SentJob
+from redbroker.client.app.queues.signature import function_of
 from redbroker.client.app.queues.timetable import text_of
 from redbroker.client.app.queues.waiting_jobs import STORE_S, WaitingApp, WaitingJobs
-from redbroker.client.app.queues.worker import Worker
+from redbroker.client.app.queues.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
 from redbroker.engine.shares.delayed import Place, new_id
-from redbroker.engine.shares.results import nothing
+from redbroker.engine.shares.results import TTL_MS
 from redbroker.errors import KafkaError
 from redbroker.types import record_name
 
@@ -57,17 +60,13 @@ log = logging.getLogger(__name__)
 V = TypeVar("V", default=bytes)
 H = TypeVar("H", bound=Callable[..., Any])
 
-CONCURRENCY = 16
 KEEP_S = 1.0
 """Pause before schedules are stored again after an error."""
-DRAIN_S = 10.0
 
 
-class QueueApp(WaitingApp, LoopedApp, Protocol):
+class QueueApp(WaitingApp, JobApp, Protocol):
     """The part of `RedBroker` that a queue uses."""
 
-    @property
-    def results(self) -> Results | None: ...
     @property
     def topics(self) -> Mapping[str, Any]: ...
     @property
@@ -110,8 +109,12 @@ class Queue(Generic[V]):
             print(await (await emails.send({"to": "ann"}, result=True)).result(timeout_s=10))
     """
 
-    def __init__(self, app: QueueApp, options: QueueOptions) -> None:
+    def __init__(self, app: QueueApp, options: QueueOptions, concurrency: int | None, drain_s: float | None) -> None:
         self.app, self.options = app, options
+        self._functions = Worker(
+            CONCURRENCY if concurrency is None else concurrency, DRAIN_S if drain_s is None else drain_s
+        )
+        self._is_for_functions = concurrency is not None or drain_s is not None
         self._waiting = WaitingJobs(app, options)
         self.name = options.name
         self.workers: list[Worker] = []
@@ -141,25 +144,51 @@ class Queue(Generic[V]):
         """
 
         def register(function: H) -> H:
-            self._register(Worker(function, concurrency, timeout_s, drain_s, self.options.value_type))
+            if self._is_for_functions:
+                raise ValueError(
+                    f"concurrency and drain_s of queue {self.name!r} are for its functions. Fix: write them into"
+                    " @queue.worker(…)."
+                )
+            worker = Worker(concurrency, drain_s, {ONLY: Target(function, self.options.retry, timeout_s)})
+            worker.check_annotation(self.options.value_type)
+            self._register(worker)
             return function
 
         return register if function is None else register(function)
 
+    @property
+    def function(self) -> FunctionDeclaration:
+        """The decorator for the functions of a queue without `value=`: see `FunctionDeclaration`."""
+        return FunctionDeclaration(self, self._add_function)
+
+    def _add_function(self, name: str, target: Target) -> None:
+        if self.options.value_type is not bytes:
+            raise ValueError(f"Queue {self.name!r} has value=, so it has one worker. Fix: remove value= for functions.")
+        if name in self._functions.targets:
+            raise ValueError(f'Queue {self.name!r} has a function {name!r} already. Fix: function(name="…") for one.')
+        self._register(self._functions)
+        self._functions.targets[name] = target
+
     def _register(self, worker: Worker) -> None:
         if self.app.is_running:
             raise RuntimeError("The app is running, so it cannot add a worker. Fix: register it before the app starts.")
-        if self.workers:
-            raise ValueError(f"Queue {self.name!r} has a worker already. Fix: use another queue.")
-        self.workers.append(worker)
+        if self.workers and self.workers[0] is not worker:
+            what = "a worker" if ONLY in self.workers[0].targets else "functions"
+            raise ValueError(f"Queue {self.name!r} has {what} already. Fix: use another queue.")
+        self.workers[:] = [worker]
+
+    def result_type(self, function: str) -> Any:
+        """The type of the results of a function, or of the worker. Any if this process does not have it."""
+        target = self.workers[0].targets.get(function) if self.workers else None
+        return result_type(None if target is None else target.function)
 
     # --- sending -------------------------------------------------------------------------------------------------
 
     @sends
     async def send(
         self, value: V, *, key: str | bytes | None = None, headers: Any = (), delay: Duration | None = None,
-        at: datetime | None = None, unique: str | None = None, priority: Priority = "normal", result: bool = False,
-        every: Duration | None = None, tz: str = "UTC",
+        at: datetime | None = None, unique: str | None = None, priority: Priority = "normal",
+        result: bool | Duration = False, every: Duration | None = None, tz: str = "UTC",
     ) -> SentJob:  # fmt: skip
         """Send a job, and return when it is stored. Raises `DeliveryError` if that fails.
 
@@ -168,7 +197,8 @@ class Queue(Generic[V]):
         unique        store nothing if there is a job with this text and priority that is not finished. See also
                       `cancel`
         priority      high, normal or low, if the queue has priorities
-        result        store what the worker's function returns, for `SentJob.result`
+        result        store the state of the job and what it returns, for `SentJob` and `app.job(id)`. They are kept
+                      for an hour after its end, or for a duration such as "1d"
         every, tz     send the job again and again: see `every`
 
         In a handler with `exactly_once`, the job is stored with the results of the handler, or not at all. Then
@@ -193,33 +223,38 @@ class Queue(Generic[V]):
             sent = await self._store(topic, value, key, headers)
             return SentJob(record_name(sent.topic, sent.partition, sent.offset))
         id = new_id() if results is None else results.new_job()
-        added = [(ID, id)]
+        added, origin = [(ID, id)], None
         if result:
-            added.append((RESULT, ""))
+            keep_ms = result_keep_ms(result)
+            added.append((RESULT, "" if keep_ms == TTL_MS else str(keep_ms)))
+            start_ms = due_ms or (delay_ms and self.app.clock.now_ms() + delay_ms)
+            origin = Origin(self._function_of(value), keep_ms, start_ms)
         if unique:
             added.append((UNIQUE, unique))
         headers = (*(headers.items() if isinstance(headers, Mapping) else headers), *added)
-        if results is not None:  # the job is stored later, so its place is unknown
-            if is_later or unique:
-                record = await self.app.encode(topic, value, key=key, headers=headers)
-                store = functools.partial(
-                    self._waiting.add, record, due_ms, delay_ms, id, unique or "", findable=result
-                )
-                results.delay(DelayedJob(record.nbytes, store))
-            else:
-                await self._store(topic, value, key, headers)
-            return SentJob(id, result=functools.partial(self._result, nothing) if result else None)
-        if not (is_later or unique):
-            sent = await self._store(topic, value, key, headers)
-            if sent.offset < 0:  # acks=0: its offset is unknown
-                return SentJob(id, result=functools.partial(self._result, nothing))
-            place = Place(self.app.engine.topics.all()[topic], sent.partition, id, sent.offset)
-        else:
+        place = None  # it is unknown if the job is stored later, and with acks=0
+        if is_later or unique:
             record = await self.app.encode(topic, value, key=key, headers=headers)
-            place = await self._waiting.add(record, due_ms, delay_ms, id, unique or "", findable=result)
-        is_new = place.id == id
-        wait = functools.partial(self._result, AwaitedJob(self.app, self.name, place, is_new=is_new).instead)
-        return SentJob(place.id, is_new=is_new, result=wait if result else None)
+            add = functools.partial(self._waiting.add, record, due_ms, delay_ms, id, unique or "", origin)
+            if results is None:
+                place = await add()
+            else:
+                results.delay(DelayedJob(record.nbytes, add))
+        else:
+            sent = await self._store(topic, value, key, headers)
+            if sent.offset >= 0:
+                place = Place(self.app.engine.topics.all()[topic], sent.partition, id, sent.offset)
+            if origin is not None and results is None:
+                await self._waiting.register(id, origin, place)
+            elif origin is not None and results is not None:
+                results.delay(DelayedJob(0, functools.partial(self._waiting.register, id, origin, None)))
+        is_new = place is None or place.id == id
+        if origin is None:
+            return SentJob(id if place is None else place.id, is_new=is_new)
+        awaited = place and AwaitedJob(self.app, self.name, place, is_new=is_new)
+        return SentJob(
+            id if place is None else place.id, self.app, self.name, origin.function, is_new=is_new, awaited=awaited
+        )
 
     def every(
         self, every: Duration, value: V, *, unique: str, tz: str = "UTC", key: str | bytes | None = None,
@@ -341,18 +376,9 @@ class Queue(Generic[V]):
             raise ValueError(f"at = {at!r} has no time zone. Fix: at=datetime(…, tzinfo=ZoneInfo('Europe/Berlin')).")
         return max(1, round(at.timestamp() * 1000)), 0
 
-    async def _result(self, instead: Callable[[], Awaitable[bytes | None]], id: str, timeout_s: float) -> Any:
-        """The result of a job."""
-        if (results := self.app.results) is not None and id in results.ids:
-            raise RuntimeError(
-                "The job is stored when the handler has returned (exactly_once=True), so it cannot wait for the result."
-                " Fix: let the worker send the result to a topic."
-            )
-        wait = functools.partial(self.app.engine.results.wait, id, timeout_s, instead)
-        stored = await self.app.calls.run_async(wait)
-        if stored is None:
-            raise TimeoutError(f"Job {id} of queue {self.name} has no result after {round(timeout_s, 1):g} s.")
-        return decode_result(stored, result_type(self.workers[0].function if self.workers else None))
+    def _function_of(self, value: Any) -> str:
+        """The function that a job calls; empty if the queue has a worker."""
+        return function_of(value) if self._functions.targets else ONLY
 
 
 def check_unique(unique: object) -> None:

@@ -16,6 +16,7 @@ import contextvars
 import functools
 import logging
 from collections import Counter, deque
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from redbroker.background import Tasks, stop
@@ -38,6 +39,7 @@ from redbroker.timeouts import timeout
 if TYPE_CHECKING:
     from redbroker.client.app.config import AppConfig
     from redbroker.client.app.copies import ByteSender
+    from redbroker.client.app.hooks import Hook
     from redbroker.client.app.queues.options import QueueOptions
     from redbroker.client.app.queues.worker import Worker
     from redbroker.client.clock import Clock
@@ -67,14 +69,16 @@ class QueueRunner(Runner):
     """Runs a worker until it is cancelled or fails."""
 
     def __init__(
-        self, queue: QueueOptions, worker: Worker, engine: Engine, clock: Clock, sender: ByteSender, config: AppConfig
-    ) -> None:
+        self, queue: QueueOptions, worker: Worker, engine: Engine, clock: Clock, sender: ByteSender, config: AppConfig,
+        hooks: Sequence[Hook],
+    ) -> None:  # fmt: skip
         self.queue, self._worker, self._engine, self._clock = queue, worker, engine, clock
-        if wrong := worker.check_annotation():
+        if wrong := worker.check_annotation(queue.value_type):
             log.error("Queue %r: %s", queue.name, wrong)
-        self.processor = JobProcessor(queue, worker, clock, sender, engine.results, self._is_cancelled)
+        self.processor = JobProcessor(queue, worker, clock, sender, engine.results, self._is_cancelled, hooks)
         self.membership = ShareMembership(engine, queue.name, queue.topics, config.client_id, self._repartitioned)
-        rules = ShareRules(queue.limits, committed=True)
+        self._limits = queue.limits(*worker.attempts)
+        rules = ShareRules(self._limits, committed=True)
         self._decoder = BatchDecoder(config.batch_bytes_max)
         self._dead_jobs = DeadJobs(engine.log, self._decoder, self.processor)
         self._reader = ShareReader(
@@ -166,7 +170,7 @@ class QueueRunner(Runner):
             return 0
         for topic, number in self.membership.partitions:
             share = self._partition(topic, number).share
-            acquired = await share.acquire(self.membership.member_id, self.queue.limits, end=0, most=0)
+            acquired = await share.acquire(self.membership.member_id, self._limits, end=0, most=0)
             [bounds] = await self._engine.log.bounds([(topic, number)])
             if isinstance(bounds, KafkaError) or acquired.next_offset < bounds.last_stable_offset:
                 return 0
@@ -259,7 +263,7 @@ class QueueRunner(Runner):
             job = partition.lock(record, each.attempts, now_s, expired=each.expired)
             if job is None:
                 continue
-            if not (each.expired and each.attempts == self.queue.retry.attempts):
+            if not (each.expired and each.attempts >= (self._limits.alone_from or 0)):
                 self._waiting.append(job)
             elif self._suspect is not None and self._suspect.is_locked:
                 job.finish("return")
@@ -273,7 +277,7 @@ class QueueRunner(Runner):
         if partition is None:
             share = self._engine.shares.of(topic, number, self.queue.name)
             partition = self._partitions[topic.hex, number] = LockedPartition(
-                share, self.membership.member_id, self.queue.limits, self._clock, self._lost
+                share, self.membership.member_id, self._limits, self._clock, self._lost
             )
         return partition
 
@@ -356,7 +360,8 @@ class QueueRunner(Runner):
             busy = [each for each in self._partitions.values() if each.jobs]
             if not busy:
                 self._locked.clear()
-            results = await asyncio.gather(*(each.renew() for each in busy), return_exceptions=True)
+            renewals = [each.renew() for each in busy] + [each.renew() for each in self.processor.attempts]
+            results = await asyncio.gather(*renewals, return_exceptions=True)
             failed = any(isinstance(each, KafkaError) for each in results)
             for each in results:
                 if isinstance(each, BaseException) and not isinstance(each, KafkaError):

@@ -7,17 +7,21 @@ Redis finds the other job with this text, also after partitions were added.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import logging
 from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.client.app.queues.awaited_job import cancelled
 from redbroker.client.app.queues.job import wants_result
 from redbroker.client.app.queues.repeated import repeated
+from redbroker.client.app.queues.sent_job import Origin
 from redbroker.client.app.queues.timetable import next_ms, text_of, times_of
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.partitioning import partition_of_key
-from redbroker.engine.shares.delayed import Place, Schedule, new_id
+from redbroker.engine.shares.delayed import CancelledRecord, Place, Schedule, new_id
+from redbroker.engine.shares.results import TTL_MS
 from redbroker.errors import KafkaError
 from redbroker.wire.records import Record, build_batch, iter_records
 
@@ -31,6 +35,8 @@ if TYPE_CHECKING:
     from redbroker.engine.cluster.topic import Topic
 
 __all__ = ["STORE_S", "UNIQUE_PARTITION", "WaitingApp", "WaitingJobs", "cancel"]
+
+log = logging.getLogger(__name__)
 
 UNIQUE_PARTITION = 0
 """The partition of the jobs with a unique text, however many the topic has."""
@@ -57,12 +63,12 @@ class WaitingJobs:
         self._store_s = min(STORE_S, app.config.delivery_timeout_ms / 1000)
 
     async def add(
-        self, record: EncodedRecord, due_ms: int, delay_ms: int, id: str, unique: str, *, findable: bool
+        self, record: EncodedRecord, due_ms: int, delay_ms: int, id: str, unique: str, origin: Origin | None
     ) -> Place:
         """Store a job that can start at `due_ms`; 0 is `delay_ms` from now. Raises DeliveryError.
 
         If there is an unfinished job with the same `unique` text, nothing is stored, and the result is that job.
-        `findable`: `engine.delayed.find` knows the job.
+        `origin`: of a job with `result=`, see `register`.
         """
         due_by_app_ms = due_ms or self._app.clock.now_ms() + delay_ms
         batch = batch_of(record, due_by_app_ms)
@@ -73,15 +79,31 @@ class WaitingJobs:
             number = UNIQUE_PARTITION if unique else partition_of_key(key, topic.partitions)
             stored = await self._app.engine.delayed.add(
                 topic, number, self._options.name, batch, due_ms, delay_ms=delay_ms, id=id, unique=unique,
-                findable=findable,
+                findable=origin is not None,
             )  # fmt: skip
             return Place(topic, number, stored, unique=unique)
 
         try:
-            return await repeated(add, self._store_s)
+            place = await repeated(add, self._store_s)
         except KafkaError as error:
             failed = ProducerRecord(record.topic, record.value, record.key, record.headers, None, due_by_app_ms)
             raise DeliveryError(error.code, error.message, failed) from error
+        if origin is not None and place.id == id:
+            await self.register(id, origin, place)
+        return place
+
+    async def register(self, id: str, origin: Origin, place: Place | None) -> None:
+        """Store what `app.job(id)` needs. The job is stored already, so an error is only logged."""
+        if place is not None:
+            topic, number, _, offset, unique = place
+            where: dict[str, Any] = {"partition": number, "offset": offset, "unique": unique}
+            origin = dataclasses.replace(origin, topic=topic.name, topic_id=str(topic.id), **where)
+        delay_ms, queue = max(0, origin.due_ms - self._app.clock.now_ms()), self._options.name
+        note = partial(self._app.engine.results.note, id, delay_ms=delay_ms, queue=queue, sent=origin.pack())
+        try:
+            await repeated(note, self._store_s)
+        except KafkaError as error:
+            log.warning("Queue %s: job %s is stored, but has no status until it begins: %s", queue, id, error)
 
     async def schedule(self, record: EncodedRecord, every: Duration, tz: str, unique: str) -> None:
         """Store a schedule. It replaces one with the same name. If that has the same times, its next one remains.
@@ -119,12 +141,21 @@ async def cancel(engine: Engine, queue: str, topics: Iterable[Topic], unique: st
     found, delayed = False, engine.delayed
     for topic in topics:
         job = await repeated(partial(delayed.cancel, topic, UNIQUE_PARTITION, queue, unique, id=new_id()), timeout_s)
-        if job is not None and job.id and (not job.batch or any(map(wants_result, iter_records(job.batch)))):
+        if job is not None and job.id:
             with contextlib.suppress(KafkaError):  # its sender then learns it a little later
-                await engine.results.store(job.id, cancelled(job.id, queue))
+                await _note_cancelled(engine, queue, job)
         found |= job is not None
         found |= await repeated(partial(delayed.unschedule, topic, unique, id=new_id()), timeout_s)
     return found
+
+
+async def _note_cancelled(engine: Engine, queue: str, job: CancelledRecord) -> None:
+    """Store the result of a cancelled job, if it can have one."""
+    if job.batch and not any(map(wants_result, iter_records(job.batch))):
+        return
+    stored = await engine.results.read(job.id)
+    keep_ms = TTL_MS if stored is None else Origin.of(stored).keep_ms
+    await engine.results.store(job.id, cancelled(job.id, queue), keep_ms, cancelled=True)
 
 
 def batch_of(record: EncodedRecord, time_ms: int) -> bytes:

@@ -1,45 +1,78 @@
-"""The arguments of `@queue.worker(…)`, checked when the function is registered."""
+"""What a process runs for a queue: the one function of `@queue.worker`, or all of `@queue.function`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
 
 from redbroker.arguments import check_numbers
 from redbroker.client.app.handlers import Handler
 from redbroker.client.app.queues.job import Job
+from redbroker.client.app.retries import ATTEMPTS_MAX, Retry
 from redbroker.client.app.value_types import check_value_type
 
-__all__ = ["Worker"]
+if TYPE_CHECKING:
+    from redbroker.client.app.queues.signature import Signature
 
-CONCURRENCY_MAX = 10_000
+__all__ = ["CONCURRENCY", "DRAIN_S", "ONLY", "Target", "Worker"]
+
+CONCURRENCY, CONCURRENCY_MAX = 16, 10_000
+DRAIN_S = 10.0
+ONLY = ""
+"""The name of the function of `@queue.worker`."""
+
+
+@dataclass(frozen=True)
+class Target:
+    """A function for jobs, and how it is called; `Queue.function` describes the fields.
+
+    signature   None for the function of `@queue.worker`, which is called with the value of the job
+    """
+
+    function: Callable[..., Any]
+    retry: Retry
+    timeout_s: float | None
+    signature: Signature | None = None
+
+    def __post_init__(self) -> None:
+        check_numbers(timeout_s=self.timeout_s)
+        if self.timeout_s is not None and self.timeout_s <= 0:
+            raise ValueError(f"timeout_s = {self.timeout_s} is wrong: above 0.")
+        if not isinstance(self.retry, Retry):
+            raise TypeError(f"retry = {self.retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
+        Handler(self.function, kind=Job, signature=self.signature)  # raises TypeError if it cannot be called
 
 
 @dataclass(frozen=True)
 class Worker:
-    """A function for jobs, and how it is called; `Queue.worker` describes the fields.
+    """The functions of a queue by name, and their limits; `Queue.worker` describes these."""
 
-    value_type  the type of the queue's values
-    """
-
-    function: Callable[..., Any]
     concurrency: int
-    timeout_s: float | None
     drain_s: float
-    value_type: Any
+    targets: dict[str, Target] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        check_numbers(concurrency=self.concurrency, timeout_s=self.timeout_s, drain_s=self.drain_s)
+        check_numbers(concurrency=self.concurrency, drain_s=self.drain_s)
         if not 1 <= self.concurrency <= CONCURRENCY_MAX:
             raise ValueError(f"concurrency = {self.concurrency} is wrong: 1 to {CONCURRENCY_MAX}.")
-        if self.timeout_s is not None and self.timeout_s <= 0:
-            raise ValueError(f"timeout_s = {self.timeout_s} is wrong: above 0.")
         if self.drain_s < 0:
             raise ValueError(f"drain_s = {self.drain_s} is wrong: 0 or more.")
-        self.check_annotation()
 
-    def check_annotation(self) -> str | None:
-        """Return the log line for a wrong annotation. Raises TypeError if the function cannot work on these jobs."""
-        handler = Handler(self.function, kind=Job)
-        return check_value_type(self.function, handler.name, handler.value_type, self.value_type, "queue")
+    @property
+    def attempts(self) -> tuple[int, int]:
+        """The attempts that Redis allows a job, and the first one that can be the last. See acquire.lua.
+
+        Functions count their attempts themselves: another version of the app may have one with more.
+        """
+        counts = [each.retry.attempts for each in self.targets.values()]
+        if ONLY in self.targets:
+            return counts[0], counts[0]
+        return ATTEMPTS_MAX, min((each for each in counts if each > 2), default=ATTEMPTS_MAX)
+
+    def check_annotation(self, value_type: Any) -> str | None:
+        """Return the log line for a wrong annotation. Raises TypeError if the worker cannot take such values."""
+        if (target := self.targets.get(ONLY)) is None:
+            return None
+        handler = Handler(target.function, kind=Job)
+        return check_value_type(target.function, handler.name, handler.value_type, value_type, "queue")

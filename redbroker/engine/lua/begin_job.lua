@@ -1,0 +1,23 @@
+-- begin_job: notes that an attempt at a job begins, unless the job was cancelled.
+--
+-- A cancelled job gets `if_cancelled` as its result, for `keep_ms`. A job that had failed loses its error: its dead
+-- letter was sent again. The job counts as running for `lock_ms`, see change_job.lua.
+--
+-- KEYS     result
+-- ARGV     queue attempt lock_ms:int ttl_ms:int keep_ms:int if_cancelled
+-- RETURNS  cancelled
+-- USES     clock share_ranges allow_when_full
+
+local value, cancel = unpack(redis.call('HMGET', result, 'value', 'cancel'))
+allow_when_full(result) -- finished jobs leave Redis
+if cancel then
+  redis.call('HSET', result, 'value', value or if_cancelled)
+  redis.call('PEXPIRE', result, keep_ms)
+  announce_free(result)
+  return 1
+end
+if value and string.sub(value, 1, 1) ~= '!' then return 0 end -- it has succeeded, but was not acknowledged
+redis.call('HDEL', result, 'value', 'progress')
+redis.call('HSET', result, 'queue', queue, 'attempt', attempt, 'until', string.format('%.0f', clock() + lock_ms))
+redis.call('PEXPIRE', result, ttl_ms)
+return 0

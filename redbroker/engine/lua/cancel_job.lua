@@ -1,0 +1,20 @@
+-- cancel_job: cancels a job that has no result yet.
+--
+-- A job that does not run gets `if_cancelled` as its result at once. The key still lives as long as before, because
+-- begin_job.lua must find it. The process of a running job is notified, and stores the result itself.
+--
+-- `cancelled` is the same if the call is repeated.
+--
+-- KEYS     result
+-- ARGV     if_cancelled
+-- RETURNS  cancelled
+-- USES     clock share_ranges allow_when_full
+
+local queue, value, cancel, until_ms = unpack(redis.call('HMGET', result, 'queue', 'value', 'cancel', 'until'))
+if value then return cancel and string.sub(value, 1, 1) == '!' and 1 or 0 end
+if not queue then return 0 end
+allow_when_full(result)
+redis.call('HSET', result, 'cancel', 1)
+if tonumber(until_ms or 0) <= clock() then redis.call('HSET', result, 'value', if_cancelled) end
+announce_free(result)
+return 1
