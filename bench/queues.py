@@ -26,6 +26,20 @@ def job_queue(contender: Contender, sizes: Sizes) -> Samples:
     }
 
 
+def job_functions(contender: Contender, sizes: Sizes) -> Samples:
+    """The same jobs for a function and for a worker, in turns."""
+    command, about = application_of(contender, "jobs_redbroker")
+    rates = {False: 0.0, True: 0.0}
+    for function in False, True, True, False:
+        with contender.storage() as storage:
+            found, _ = run_client(
+                "jobs", storage, storage=storage.storage_url, command=command, count=JOBS, seconds=0.1, rate=RATE,
+                concurrency=32, function=function, **about,
+            )  # fmt: skip
+        rates[function] += found["jobs_per_s"]
+    return {"job_functions": Sample(rates[True] / rates[False])}
+
+
 def delayed_jobs(contender: Contender, sizes: Sizes) -> Samples:
     """Many delayed jobs, and some that are due soon."""
     with contender.storage() as storage:
@@ -42,6 +56,7 @@ def share_locks(contender: Contender, sizes: Sizes) -> Samples:
 
 QUEUES = (
     Workload(job_queue, ("jobs", "jobs_p50", "jobs_p99"), ("valkey", "celery")),
+    Workload(job_functions, ("job_functions",), ("valkey",)),
     Workload(delayed_jobs, ("delayed_bytes", "delayed_p99"), ("valkey",), once=True),
     Workload(share_locks, ("acquire_ms", "acknowledge_ms"), ("valkey",)),
 )

@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 import time
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import uvloop
@@ -17,40 +18,50 @@ from redbroker import RedBroker
 SEND_AT_ONCE = 500
 
 
-async def work(app: RedBroker, queue: Any, file: str, concurrency: int) -> None:
-    """Handle jobs until SIGTERM."""
+def declare(app: RedBroker, file: str, concurrency: int, function: bool) -> Callable[[int], Awaitable[Any]]:
+    """Declare a queue with a worker, or with a function. Returns what sends a job."""
     delays = os.open(file, os.O_WRONLY | os.O_APPEND)
 
-    @queue.worker(concurrency=concurrency)
     async def handle(sent_ns: int) -> None:
         os.write(delays, (time.time_ns() - sent_ns).to_bytes(8, "little", signed=True))
 
+    if function:
+        return app.queue("functions", concurrency=concurrency).function(handle).send
+    queue = app.queue("jobs", value=int, partitions=1)
+    queue.worker(concurrency=concurrency)(handle)
+    return queue.send
+
+
+async def work(app: RedBroker) -> None:
+    """Handle jobs until SIGTERM."""
     ended = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, ended.set)
     async with app:
         await ended.wait()
 
 
-async def send(app: RedBroker, queue: Any, count: int, rate: int) -> None:
+async def send(app: RedBroker, send_job: Callable[[int], Awaitable[Any]], count: int, rate: int) -> None:
     """Send jobs at a rate, or as fast as possible (0)."""
-    async with app:
+    async with app.sending():
         if not rate:
             for first in range(0, count, SEND_AT_ONCE):
                 some = range(min(SEND_AT_ONCE, count - first))
-                await asyncio.gather(*(queue.send(time.time_ns()) for _ in some))
+                await asyncio.gather(*(send_job(time.time_ns()) for _ in some))
             return
         due_s = time.perf_counter()
         for _ in range(count):
-            await queue.send(time.time_ns())
+            await send_job(time.time_ns())
             due_s += 1 / rate
             await asyncio.sleep(max(0.0, due_s - time.perf_counter()))
 
 
-async def main(what: str, storage: str, file: str, concurrency: int, count: int = 0, rate: int = 0) -> None:
+async def main(
+    what: str, storage: str, file: str, concurrency: int, count: int = 0, rate: int = 0, function: bool = False
+) -> None:
     """Run one of both."""
     app = RedBroker(storage)
-    queue = app.queue("jobs", value=int, partitions=1)
-    await (work(app, queue, file, concurrency) if what == "work" else send(app, queue, count, rate))
+    send_job = declare(app, file, concurrency, function)
+    await (work(app) if what == "work" else send(app, send_job, count, rate))
 
 
 if __name__ == "__main__":
