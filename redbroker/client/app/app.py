@@ -41,6 +41,7 @@ from redbroker.client.app.own_topics import FOR_WORK
 from redbroker.client.app.probes import with_probes
 from redbroker.client.app.queues import durations
 from redbroker.client.app.queues.options import LOCK_MS_MIN, QueueOptions, level_names
+from redbroker.client.app.queues.own_process import OwnProcesses
 from redbroker.client.app.queues.queue import Queue
 from redbroker.client.app.queues.runner import QueueRunner
 from redbroker.client.app.queues.sent_job import SentJob
@@ -80,6 +81,7 @@ from redbroker.streams.topology import OnFailure, Topology, wrong
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
+    from redbroker.client.app.queues.worker import Worker
     from redbroker.client.app.testing import AppTest
     from redbroker.client.keywords import AppSettings
     from redbroker.client.producer.transactions import EncodedRecord
@@ -167,6 +169,7 @@ class RedBroker:
         self.only_queues: Collection[str] | None = None
         """The queues whose jobs this process runs; None is all."""
         self.hooks = Hooks()
+        self._processes = OwnProcesses(self.hooks)
         self.failure: BaseException | None = None
         patient = "max_block_ms" in self.config.model_fields_set
         self.calls = AppLoop(self, self.config.max_block_ms / 1000 if patient else None)
@@ -556,6 +559,8 @@ class RedBroker:
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(self.calls.stopped)
             self.failure, self._ended = None, asyncio.Event()
+            if not (only_sends or self.under_test):
+                await stack.enter_async_context(self._processes.forked(self._workers))
             settings = self.connection.settings
             self.schemas.start(settings, under_test=self.under_test)
             if for_thread:
@@ -580,6 +585,7 @@ class RedBroker:
                 if self.hooks.process:
                     self.calls.started()  # plain hooks can send
                     await stack.enter_async_context(self.hooks.around_process())
+                stack.push_async_callback(self._processes.end_children)
                 stack.push_async_callback(self._stop, self._begin(self._producer))
                 self._log_work()
             self._stack = stack.pop_all()
@@ -594,6 +600,12 @@ class RedBroker:
         if work:
             log.info("Storage: %s%s", storage_name(self.connection.settings.storage_url), "".join(work))
 
+    @property
+    def _workers(self) -> list[tuple[QueueOptions, Worker]]:
+        """Those that this process runs."""
+        queues = [each for each in self.queues.values() if self.only_queues is None or each.name in self.only_queues]
+        return [(queue.options, worker) for queue in queues for worker in queue.workers]
+
     def _begin(self, producer: Producer) -> list[asyncio.Task[None]]:
         """Begin to handle records and jobs."""
         engine, settings, exclusive = self.connection.engine, self.config.given(ConsumerConfig), asyncio.Lock()
@@ -604,10 +616,8 @@ class RedBroker:
             for each in self.subscriptions
         ]
         self.working = [
-            QueueRunner(queue.options, worker, engine, self.clock, self, self.config, self.hooks.job)
-            for queue in self.queues.values()
-            if self.only_queues is None or queue.name in self.only_queues
-            for worker in queue.workers
+            QueueRunner(queue, worker, engine, self.clock, self, self.config, self.hooks.job, self._processes)
+            for queue, worker in self._workers
         ]
         if self.topology.nodes:
             self.streams = StreamRunner(
@@ -617,6 +627,8 @@ class RedBroker:
         work = [(each.run(), each.failure_message) for each in self.runners]
         scheduled = [each for each in self.queues.values() if each.schedules]
         work += [(each.keep_schedules(), each.options.failure_message) for each in scheduled]
+        if self._processes.template is not None:
+            work.append((self._processes.template.watch(), "The app stops"))
         tasks = [asyncio.create_task(each) for each, _ in work]
         for task, (_, message) in zip(tasks, work, strict=True):
             task.add_done_callback(functools.partial(self._work_ended, message))
@@ -680,7 +692,7 @@ class RedBroker:
         queues   run only the jobs of these queues. Default: all whose functions this process has imported
         """
         self.only_queues = self._known_queues(queues)
-        main = with_probes(self, http, self._run)
+        main = self._run_with_probes(http)
         try:
             asyncio.run(main)
         except RuntimeError:
@@ -691,6 +703,10 @@ class RedBroker:
                 "An event loop runs in this thread already, as in Jupyter. Fix: `async with app:`, or run the app in"
                 " another thread with threading.Thread(target=app.run).start()."
             ) from None
+
+    async def _run_with_probes(self, http: str | None) -> None:
+        async with self._processes.forked(self._workers):  # before the port has its thread
+            await with_probes(self, http, self._run)
 
     async def _run(self) -> None:
         await self._start()

@@ -89,8 +89,8 @@ class Handler:
         self._threads.close()
 
     @property
-    def can_stop(self) -> bool:
-        """Whether a cancellation ends the call."""
+    def is_async(self) -> bool:
+        """Whether the function runs in the event loop."""
         return self._async
 
     async def run(self, value: Any, context: Any, results: Results | None = None) -> Any:
@@ -133,6 +133,10 @@ class Handler:
             call.discard()
             CURRENT.reset(token)
 
+    def call_here(self, value: Any, context: Any) -> Any:
+        """Call a plain function with its plain hooks in this thread, without a time limit."""
+        return with_connections(self._call_plain, *self._bind(value, context), context)
+
     def check_threads(self) -> None:
         """Raise RuntimeError if too many calls still run after `timeout_s`."""
         if self._threads.late >= LATE_MAX:
@@ -149,15 +153,17 @@ class Handler:
             await close_broken_connections()
             return await self._function(*args, **kwargs)
         result = await self._threads.run(with_connections, self._call_plain, args, kwargs, context)
-        if inspect.isgenerator(result) or inspect.isasyncgen(result):
-            raise TypeError(f"{self.name} returned a generator, which runs nothing. Fix: return a value.")
         return await result if inspect.isawaitable(result) else result  # an async function in a wrapper that is not
 
     def _call_plain(self, args: list[Any], kwargs: dict[str, Any], context: Any) -> Any:
         if not self._plain_hooks:
-            return self._function(*args, **kwargs)
-        with around_plain(self._plain_hooks, context):
-            return self._function(*args, **kwargs)
+            result = self._function(*args, **kwargs)
+        else:
+            with around_plain(self._plain_hooks, context):
+                result = self._function(*args, **kwargs)
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise TypeError(f"{self.name} returned a generator, which runs nothing. Fix: return a value.")
+        return result
 
     def _by_signature(self, *available: Any) -> tuple[list[Any], dict[str, Any]]:
         args = [available[each] for each in self._positions]

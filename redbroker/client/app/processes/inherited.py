@@ -17,6 +17,7 @@ import sys
 
 from redbroker.client.app.django_connections import forget_connections
 from redbroker.client.blocking import BEFORE_FORK
+from redbroker.client.connection import Connection
 
 __all__ = ["flush_output", "leave_app"]
 
@@ -29,6 +30,7 @@ def leave_app(own: socket.socket) -> None:
     sys.set_asyncgen_hooks(None, None)
     atexit._clear()
     _disconnect(own)
+    Connection.logs_risks = False  # the app logs them; each child that sends would repeat it
     BEFORE_FORK.append(forget_connections())
     if isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.closed:
         sys.stdout.reconfigure(line_buffering=True)  # a child that is killed would lose its buffer

@@ -72,11 +72,12 @@ class FunctionDeclaration:
     def __call__(
         self, /, *, name: str | None = None, retry: Retry | None = None, timeout_s: float | None = None,
         priority: Priority = "normal", result: bool | Duration = False, every: Duration | None = None, tz: str = "UTC",
+        own_process: bool = False,
     ) -> Decorator: ...  # fmt: skip
     def __call__(
         self, function: Callable[..., Any] | None = None, /, *, name: str | None = None, retry: Retry | None = None,
         timeout_s: float | None = None, priority: Priority = "normal", result: bool | Duration = False,
-        every: Duration | None = None, tz: str = "UTC",
+        every: Duration | None = None, tz: str = "UTC", own_process: bool = False,
     ) -> Any:  # fmt: skip
         """Declare a function whose calls are jobs of this queue. A first parameter `job: Job` gets the attempt.
 
@@ -85,6 +86,7 @@ class FunctionDeclaration:
         timeout_s   time limit of a job. After it, the function is cancelled and fails with a TimeoutError
         priority, result    for its jobs, as in `Queue.send`
         every, tz   send a job without arguments again and again, as `Queue.every` does
+        own_process run a plain function in child processes, which a cancellation kills
         """
         queue = self._queue
         queue.options.level(priority)
@@ -99,7 +101,8 @@ class FunctionDeclaration:
                 raise ValueError(f'{own!r} is no name for a function. Fix: name="…", with letters, digits and _.:-')
             signature = Signature(function, own)
             scheduled = None if every is None else signature.encode((), {})
-            self._add(own, Target(function, queue.options.retry if retry is None else retry, timeout_s, signature))
+            retries = queue.options.retry if retry is None else retry
+            self._add(own, Target(function, retries, timeout_s, signature, own_process))
             if every is not None:
                 queue.every(every, scheduled, unique=own, tz=tz, priority=priority)
             return JobFunction(queue, function, own, signature, {"priority": priority, "result": result})

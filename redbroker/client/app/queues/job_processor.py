@@ -11,6 +11,7 @@ The job remains locked until one of these is done. So if this process dies, anot
 
 from __future__ import annotations
 
+import functools
 import logging
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -19,6 +20,7 @@ from redbroker.client.app.copies import ByteSender, send_to_dlq
 from redbroker.client.app.error_text import LoggedTracebacks, cause_of, line_of
 from redbroker.client.app.handlers import Handler
 from redbroker.client.app.log_fields import LogFields, of_job
+from redbroker.client.app.processes.template import TemplateError
 from redbroker.client.app.processor import Counts
 from redbroker.client.app.queues.attempt import Attempt
 from redbroker.client.app.queues.job import Job, TryAgain, wants_result
@@ -35,6 +37,7 @@ if TYPE_CHECKING:
     from redbroker.client.app.hooks import Hook
     from redbroker.client.app.queues.locked_partition import LockedJob
     from redbroker.client.app.queues.options import QueueOptions
+    from redbroker.client.app.queues.own_process import OwnProcesses
     from redbroker.client.app.queues.worker import Worker
     from redbroker.client.clock import Clock
     from redbroker.client.types import ConsumerRecord
@@ -69,7 +72,8 @@ class Callee(NamedTuple):
     handler: Handler
     retry: Retry
     signature: Signature | None
-    result_type: Any
+    encode: Callable[[Any], bytes]  # what the handler returns
+    can_stop: bool
 
 
 class JobProcessor:
@@ -77,17 +81,20 @@ class JobProcessor:
 
     def __init__(
         self, queue: QueueOptions, worker: Worker, clock: Clock, sender: ByteSender, results: Results,
-        is_cancelled: Callable[[], bool], hooks: Sequence[Hook],
+        is_cancelled: Callable[[], bool], hooks: Sequence[Hook], processes: OwnProcesses,
     ) -> None:  # fmt: skip
         self._queue, self._clock, self._sender, self._results = queue, clock, sender, results
         self._threads = Threads()  # of all functions: each thread may have a connection to a database
         self._callees = dict[str, Callee]()
         for name, each in worker.targets.items():
-            handler = Handler(
+            in_child = processes.handler(queue.name, name, each, clock, is_cancelled)
+            handler = in_child or Handler(
                 each.function, each.timeout_s, clock, is_cancelled, Job, signature=each.signature, hooks=hooks,
                 threads=self._threads,
             )  # fmt: skip
-            self._callees[name] = Callee(name, handler, each.retry, each.signature, result_type(each.function))
+            encode = bytes if in_child else functools.partial(encode_result, kind=result_type(each.function))
+            can_stop = handler.is_async or each.own_process
+            self._callees[name] = Callee(name, handler, each.retry, each.signature, encode, can_stop)
         self._only = self._callees.get(ONLY)
         self._unknown = set[str]()  # reasons that were logged
         self.attempts = set[Attempt]()
@@ -137,15 +144,18 @@ class JobProcessor:
             if attempt is None:
                 await handler.run(value, context)
             else:
-                with attempt.running(self.attempts, can_stop=handler.can_stop):
+                with attempt.running(self.attempts, can_stop=callee.can_stop):
                     result = await handler.run(value, context)
+        except TemplateError:
+            job.finish("return")
+            raise
         except Exception as error:
             if span is not None:
                 record_error(span, error)
             await self._failed(job, attempt, callee.retry, error)
             return
         if attempt is not None:
-            await attempt.end(encode_result(result, callee.result_type))
+            await attempt.end(callee.encode(result))
         self.counts.handled += 1
         job.finish()
 

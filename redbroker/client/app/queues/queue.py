@@ -128,7 +128,7 @@ class Queue(Generic[V]):
     @checks_values
     def worker(
         self, function: Callable[..., Any] | None = None, /, *, concurrency: int = CONCURRENCY,
-        timeout_s: float | None = None, drain_s: float = DRAIN_S,
+        timeout_s: float | None = None, drain_s: float = DRAIN_S, own_process: bool = False,
     ) -> Any:  # fmt: skip
         """Register a function for jobs. It is called with the value, and with a `Job` if it has such a parameter.
 
@@ -138,8 +138,9 @@ class Queue(Generic[V]):
         timeout_s    time limit of a job. After it, the function is cancelled and fails with a TimeoutError
         drain_s      time limit for running jobs when the app stops. Then they are cancelled, and another process runs
                      them again
+        own_process  run a plain function in child processes, which a cancellation kills
 
-        Functions that are not async run in threads. Threads cannot be cancelled, and do not delay the end of the
+        Other functions that are not async run in threads. Threads cannot be cancelled, and do not delay the end of the
         process.
         """
 
@@ -149,7 +150,8 @@ class Queue(Generic[V]):
                     f"concurrency and drain_s of queue {self.name!r} are for its functions. Fix: write them into"
                     " @queue.worker(…)."
                 )
-            worker = Worker(concurrency, drain_s, {ONLY: Target(function, self.options.retry, timeout_s)})
+            target = Target(function, self.options.retry, timeout_s, own_process=own_process)
+            worker = Worker(concurrency, drain_s, {ONLY: target})
             worker.check_annotation(self.options.value_type)
             self._register(worker)
             return function

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from redbroker.client.app.copies import ByteSender
     from redbroker.client.app.hooks import Hook
     from redbroker.client.app.queues.options import QueueOptions
+    from redbroker.client.app.queues.own_process import OwnProcesses
     from redbroker.client.app.queues.worker import Worker
     from redbroker.client.clock import Clock
     from redbroker.client.types import ConsumerRecord
@@ -70,12 +71,14 @@ class QueueRunner(Runner):
 
     def __init__(
         self, queue: QueueOptions, worker: Worker, engine: Engine, clock: Clock, sender: ByteSender, config: AppConfig,
-        hooks: Sequence[Hook],
+        hooks: Sequence[Hook], processes: OwnProcesses,
     ) -> None:  # fmt: skip
         self.queue, self._worker, self._engine, self._clock = queue, worker, engine, clock
         if wrong := worker.check_annotation(queue.value_type):
             log.error("Queue %r: %s", queue.name, wrong)
-        self.processor = JobProcessor(queue, worker, clock, sender, engine.results, self._is_cancelled, hooks)
+        self.processor = JobProcessor(
+            queue, worker, clock, sender, engine.results, self._is_cancelled, hooks, processes
+        )
         self.membership = ShareMembership(engine, queue.name, queue.topics, config.client_id, self._repartitioned)
         self._limits = queue.limits(*worker.attempts)
         rules = ShareRules(self._limits, committed=True)

@@ -34,6 +34,7 @@ class Target:
     retry: Retry
     timeout_s: float | None
     signature: Signature | None = None
+    own_process: bool = False
 
     def __post_init__(self) -> None:
         check_numbers(timeout_s=self.timeout_s)
@@ -41,7 +42,14 @@ class Target:
             raise ValueError(f"timeout_s = {self.timeout_s} is wrong: above 0.")
         if not isinstance(self.retry, Retry):
             raise TypeError(f"retry = {self.retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
-        Handler(self.function, kind=Job, signature=self.signature)  # raises TypeError if it cannot be called
+        if not isinstance(self.own_process, bool):
+            raise TypeError(f"own_process = {self.own_process!r} is wrong: True or False. `concurrency` is the number.")
+        handler = Handler(self.function, kind=Job, signature=self.signature)  # raises TypeError if it cannot be called
+        if self.own_process and handler.is_async:
+            raise TypeError(
+                f"{handler.name} is async, but own_process=True is for plain functions. Fix: remove own_process=True,"
+                " or write `def` and call asyncio.run(…) in it."
+            )
 
 
 @dataclass(frozen=True)
