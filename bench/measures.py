@@ -285,6 +285,7 @@ MEASURES: dict[str, Measure] = {
         Measure("jobs_p50", "job queue: from send to start, 200 jobs/s, p50", "ms", 2, baseline="celery"),
         Measure("jobs_p99", "the same, p99", "ms", 2, at_most=5, baseline="celery"),
         Measure("job_functions", "job queue: jobs/s of a function / of a worker", "×", 2, at_least=1.0),
+        Measure("jobs_own_process", "job queue: own_process=True, two children", "jobs/s"),
         Measure("delayed_bytes", "a million delayed jobs: memory of each / bytes of its record batch", "×", 2),
         Measure("delayed_p99", "delayed jobs beside them: start after the due time, p99", "ms", 1, at_most=50),
         Measure("acquire_ms", "2,000 records locked one by one: time in Redis to lock one more", "ms", 3, at_most=0.3),

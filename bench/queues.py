@@ -40,6 +40,17 @@ def job_functions(contender: Contender, sizes: Sizes) -> Samples:
     return {"job_functions": Sample(rates[True] / rates[False])}
 
 
+def own_process(contender: Contender, sizes: Sizes) -> Samples:
+    """The same jobs in two child processes, as in the pool of Celery."""
+    command, about = application_of(contender, "jobs_redbroker")
+    with contender.storage() as storage:
+        found, _ = run_client(
+            "jobs", storage, storage=storage.storage_url, command=command, count=2 * JOBS_OF_CELERY, seconds=0.1,
+            rate=RATE, concurrency=2, own_process=True, **about,
+        )  # fmt: skip
+    return {"jobs_own_process": Sample(found["jobs_per_s"])}
+
+
 def delayed_jobs(contender: Contender, sizes: Sizes) -> Samples:
     """Many delayed jobs, and some that are due soon."""
     with contender.storage() as storage:
@@ -57,6 +68,7 @@ def share_locks(contender: Contender, sizes: Sizes) -> Samples:
 QUEUES = (
     Workload(job_queue, ("jobs", "jobs_p50", "jobs_p99"), ("valkey", "celery")),
     Workload(job_functions, ("job_functions",), ("valkey",)),
+    Workload(own_process, ("jobs_own_process",), ("valkey",)),
     Workload(delayed_jobs, ("delayed_bytes", "delayed_p99"), ("valkey",), once=True),
     Workload(share_locks, ("acquire_ms", "acknowledge_ms"), ("valkey",)),
 )

@@ -18,13 +18,20 @@ from redbroker import RedBroker
 SEND_AT_ONCE = 500
 
 
-def declare(app: RedBroker, file: str, concurrency: int, function: bool) -> Callable[[int], Awaitable[Any]]:
+def declare(
+    app: RedBroker, file: str, concurrency: int, function: bool, own_process: bool
+) -> Callable[[int], Awaitable[Any]]:
     """Declare a queue with a worker, or with a function. Returns what sends a job."""
     delays = os.open(file, os.O_WRONLY | os.O_APPEND)
 
     async def handle(sent_ns: int) -> None:
         os.write(delays, (time.time_ns() - sent_ns).to_bytes(8, "little", signed=True))
 
+    def handle_plain(sent_ns: int) -> None:
+        os.write(delays, (time.time_ns() - sent_ns).to_bytes(8, "little", signed=True))
+
+    if own_process:
+        return app.queue("children", concurrency=concurrency).function(own_process=True)(handle_plain).send
     if function:
         return app.queue("functions", concurrency=concurrency).function(handle).send
     queue = app.queue("jobs", value=int, partitions=1)
@@ -56,11 +63,12 @@ async def send(app: RedBroker, send_job: Callable[[int], Awaitable[Any]], count:
 
 
 async def main(
-    what: str, storage: str, file: str, concurrency: int, count: int = 0, rate: int = 0, function: bool = False
-) -> None:
+    what: str, storage: str, file: str, concurrency: int, count: int = 0, rate: int = 0, function: bool = False,
+    own_process: bool = False,
+) -> None:  # fmt: skip
     """Run one of both."""
     app = RedBroker(storage)
-    send_job = declare(app, file, concurrency, function)
+    send_job = declare(app, file, concurrency, function, own_process)
     await (work(app) if what == "work" else send(app, send_job, count, rate))
 
 
