@@ -290,6 +290,9 @@ MEASURES: dict[str, Measure] = {
         Measure("delayed_p99", "delayed jobs beside them: start after the due time, p99", "ms", 1, at_most=50),
         Measure("acquire_ms", "2,000 records locked one by one: time in Redis to lock one more", "ms", 3, at_most=0.3),
         Measure("acknowledge_ms", "the same, to acknowledge one of them", "ms", 3, at_most=0.3),
+        Measure("handler_single", "handler of single records: orders as dataclasses, one process", "records/s"),
+        Measure("handler_batch", "the same work with batch=500", "records/s"),
+        Measure("handler_batch_gain", "records/s of the batch handler / of the single one", "×", 1, at_least=3),
         Measure("tier_consume", "tiered topic: consume from the bucket, 1 KiB", "MB/s", at_least=200),
         Measure("tier_copy_cpu", "tiered topic: CPU time of a worker that copies 50 MB/s", "%", at_most=10),
         Measure(

@@ -11,6 +11,7 @@ from typing import Any
 from bench.clients import PARTITIONS
 from bench.contenders import BASELINE, Contender
 from bench.growth import GROWTH
+from bench.handlers import HANDLERS
 from bench.kafka import KAFKA
 from bench.libraries import application_of
 from bench.queues import QUEUES
@@ -511,6 +512,7 @@ WORKLOADS = (
     Workload(logins, ("logins", "handshakes_begin", "handshakes_open"), ("valkey",), once=True),
     TIERING,
     *QUEUES,
+    *HANDLERS,
     Workload(streams_map, ("streams_map",), ("valkey", *LIBRARIES), once=True),
     Workload(streams_count, ("streams_count",), ("valkey", *LIBRARIES), once=True),
     # Faust's windows are wrong.

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from redbroker.client.admin import Admin as Admin
     from redbroker.client.app.app import RedBroker as RedBroker
+    from redbroker.client.app.batch_context import BatchContext as BatchContext
+    from redbroker.client.app.batch_context import BatchRecord as BatchRecord
     from redbroker.client.app.context import Context as Context
     from redbroker.client.app.log_fields import add_log_fields as add_log_fields
     from redbroker.client.app.queues.function import JobFunction as JobFunction
@@ -56,6 +58,8 @@ HOMES = {
     "Aborted": "redbroker.client.errors",
     "Admin": "redbroker.client.admin",
     "Avro": "redbroker.schemas.avro",
+    "BatchContext": "redbroker.client.app.batch_context",
+    "BatchRecord": "redbroker.client.app.batch_context",
     "BufferFullError": "redbroker.client.errors",
     "Connection": "redbroker.client.connection",
     "Consumer": "redbroker.client.consumer.consumer",

@@ -15,6 +15,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from redbroker import blocking
 from redbroker.client import tracing
 from redbroker.client.app.app import RedBroker
+from redbroker.client.app.batch_context import BatchContext
 from redbroker.client.app.context import Context
 from redbroker.client.app.retries import Retry
 from redbroker.client.errors import SerializationError
@@ -194,3 +195,22 @@ async def test_without_opentelemetry_headers_stay_unchanged(
     finally:
         tracing.opentelemetry.cache_clear()
     assert [span.name for span in exporter.get_finished_spans()] == ["buy"]
+
+
+async def test_a_batch_has_one_span_with_a_link_to_each_trace(exporter: InMemorySpanExporter) -> None:
+    app = RedBroker("redis://localhost:1")
+
+    @app.topic("orders", value=str, partitions=1).subscribe(group="g", batch=3, batch_wait="1s", dlq="dead")
+    async def store(orders: list[str], ctx: BatchContext) -> None:
+        await ctx.send("log", "stored")
+        ctx.records[2].fail(ValueError("no customer"))
+
+    async with app.test() as t:
+        for headers in ({"traceparent": REMOTE}, {"traceparent": b"broken"}, {}):
+            await t.send("orders", "tea", headers=headers)
+        [sent] = await t.records("log")
+    [span] = exporter.get_finished_spans()
+    assert (span.name, span.parent, span.status.description) == ("process orders", None, "no customer")
+    assert (span.attributes or {})["messaging.batch.message_count"] == 3
+    assert [link.context.span_id for link in span.links] == [0xB7AD6B7169203331]
+    assert b"%016x" % own_id(span) in (dict(sent.headers)["traceparent"] or b"")

@@ -12,6 +12,9 @@ write:
 
 Records up to the last one that was delivered before are handled one at a time. Only the faulty record is delivered
 again and again, because the commit of its delivery covers the finished records around it.
+
+A batch is not counted, because any of its records may be the faulty one. "open 499:0" marks its last record before the
+handler runs. The next member handles the records up to that one alone, and counts them.
 """
 
 from __future__ import annotations
@@ -39,6 +42,8 @@ UNCERTAIN = (-1, "")
 """What is committed if the last commit failed: it may be stored."""
 COUNTED_OFFSETS = 1_000
 """Offsets after the committed one whose deliveries are counted after a member died."""
+COUNTED_BATCHES = 100
+"""The same in batches, if these are more offsets. Many batches can be done between two regular commits."""
 DELIVERIES_MAX = 250
 """Deliveries in one commit: metadata may have 4,096 characters."""
 DELIVERY_COMMIT_MS = 5_000
@@ -48,11 +53,12 @@ DELIVERY_COMMIT_MS = 5_000
 class OwnedPartition:
     """What was committed for one partition since this member owns it."""
 
-    __slots__ = ("committed", "counted_to", "deliveries", "offset")
+    __slots__ = ("batch_to", "committed", "counted_to", "deliveries", "offset")
 
     def __init__(self, offset: int, deliveries: dict[int, int], counted_to: int) -> None:
         self.offset = offset
-        self.deliveries = deliveries  # by offset, of records that are not done
+        self.deliveries = {at: times for at, times in deliveries.items() if times}  # of records that are not done
+        self.batch_to = max(deliveries.keys() - self.deliveries.keys(), default=-1)  # last offset of a marked batch
         self.counted_to = counted_to  # deliveries of records below this offset are committed
         self.committed: tuple[int, str] | None = None
 
@@ -64,14 +70,15 @@ class SubscriptionCommits:
     exclusive    held while a record is handled that was delivered before: one at a time in the process
     counting     whether deliveries are counted; they are useless without a dead-letter topic
     outbox       commits offsets together with the results of handlers, if they are handled exactly once
+    batch        the most records in one call of the handler
     """
 
     def __init__(
         self, consumer: Consumer, done: Callable[[], Mapping[TopicPartition, int]], exclusive: asyncio.Lock, *,
-        counting: bool, outbox: Outbox | None = None,
+        counting: bool, outbox: Outbox | None = None, batch: int = 1,
     ) -> None:  # fmt: skip
         self._consumer, self._done, self._exclusive, self._counting = consumer, done, exclusive, counting
-        self._outbox = outbox
+        self._outbox, self._counted_offsets = outbox, max(COUNTED_OFFSETS, COUNTED_BATCHES * batch)
         self.partitions: dict[TopicPartition, OwnedPartition] = {}
         self._committing = asyncio.Lock()
         self.starting = False
@@ -92,11 +99,11 @@ class SubscriptionCommits:
                 committed = (await self._consumer.committed(partition))[partition]
         if committed is not None:
             died, deliveries = deliveries_of(committed)
-            counted_to = offset + COUNTED_OFFSETS if died else max(deliveries, default=-1) + 1
+            counted_to = offset + self._counted_offsets if died else max(deliveries, default=-1) + 1
             if died:
                 log.info(
                     "%s: its previous member died or could not reach Redis. Deliveries of the next %d records are"
-                    " counted.", partition, COUNTED_OFFSETS,
+                    " counted.", partition, self._counted_offsets,
                 )  # fmt: skip
         self.partitions[partition] = OwnedPartition(offset, deliveries, counted_to)
         if self._counting:
@@ -105,7 +112,7 @@ class SubscriptionCommits:
     def delivered_to(self, partition: TopicPartition) -> int:
         """The last offset that an earlier member has started and not finished; -1 if there is none."""
         owned = self.partitions.get(partition)
-        return -1 if owned is None else max(owned.deliveries, default=-1)
+        return -1 if owned is None else max([owned.batch_to, *owned.deliveries])
 
     def counts_delivery(self, partition: TopicPartition, offset: int) -> bool:
         """Whether deliveries of this record are counted: call `delivery` around its handler."""
@@ -133,6 +140,20 @@ class SubscriptionCommits:
             if before:  # otherwise it would count again if the next record kills this process
                 await self._commit_deliveries(partition)
 
+    @contextlib.asynccontextmanager
+    async def batch_delivery(self, partition: TopicPartition, first: int, last: int) -> AsyncIterator[None]:
+        """If deliveries are counted, mark the records from `first` to `last` while the block handles them together."""
+        if not self.counts_delivery(partition, first):
+            yield
+            return
+        owned = self.partitions[partition]
+        owned.batch_to = last
+        try:
+            await self._commit_deliveries(partition)
+            yield
+        finally:  # they are done, or this is a regular revocation or stop
+            owned.batch_to = -1
+
     async def commit(
         self, offsets: Mapping[TopicPartition, int], timeout_ms: float | None = None,
         *, closing: Collection[TopicPartition] = (),
@@ -148,7 +169,7 @@ class SubscriptionCommits:
                 owned.offset = max(owned.offset, offsets.get(partition, 0))
                 text = ""
                 if self._counting:
-                    text = metadata_of(owned.offset, owned.deliveries, closing=partition in closing)
+                    text = metadata_of(owned.offset, owned.deliveries, owned.batch_to, closing=partition in closing)
                 if owned.committed != (owned.offset, text) and (owned.committed or partition in offsets):
                     due[partition] = owned.offset, text
             if due:
@@ -177,10 +198,11 @@ class SubscriptionCommits:
             log.debug("%s: a delivery is not counted: %s", partition, error)
 
 
-def metadata_of(offset: int, deliveries: Mapping[int, int], *, closing: bool = False) -> str:
+def metadata_of(offset: int, deliveries: Mapping[int, int], batch_to: int = -1, *, closing: bool = False) -> str:
     """The metadata of a commit at `offset`, with the first `DELIVERIES_MAX` deliveries."""
     counted = [f"{at - offset}:{times}" for at, times in sorted(deliveries.items()) if at >= offset and times]
-    return " ".join([*([] if closing else [OPEN]), *counted[:DELIVERIES_MAX]])
+    batch = [f"{batch_to - offset}:0"] if batch_to >= offset and not deliveries.get(batch_to) else []
+    return " ".join([*([] if closing else [OPEN]), *counted[:DELIVERIES_MAX], *batch])
 
 
 def deliveries_of(committed: OffsetAndMetadata) -> tuple[bool, dict[int, int]]:

@@ -13,42 +13,16 @@ from redbroker.client.types import ConsumerRecord, Sent
 if TYPE_CHECKING:
     from redbroker.client.app.copies import Sender
 
-__all__ = ["Context"]
+__all__ = ["Context", "SendingContext"]
 
 
-class Context:
-    """One attempt at one record.
+class SendingContext:
+    """What the contexts of single records and of batches share."""
 
-    record     the record; key and value have the topic's types
-    attempt    1 the first time
-    origin     where the record was first sent: `topic`, `partition`, `offset`, `timestamp_ms`. In a retry this differs
-               from `record`
-    group      the subscription's group
+    __slots__ = ("_send", "app", "group")
 
-        async def bill(order: Order, ctx: Context) -> None:
-            await ctx.send("invoices", Invoice(order.id), key=ctx.key)
-
-    A test that calls a handler itself can create a context without `app`: then only `send` is called.
-    """
-
-    __slots__ = ("_send", "app", "attempt", "group", "origin", "record")
-
-    def __init__(
-        self, record: ConsumerRecord, origin: History, group: str, send: Callable[..., Awaitable[Sent]],
-        app: Sender | None = None,
-    ) -> None:  # fmt: skip
-        self.record, self.origin, self.group, self._send, self.app = record, origin, group, send, app
-        self.attempt = origin.attempts + 1
-
-    @property
-    def key(self) -> Any:
-        """The record's key."""
-        return self.record.key
-
-    @property
-    def headers(self) -> Sequence[tuple[str, bytes | None]]:
-        """The record's headers, in order. A name may appear more than once."""
-        return self.record.headers
+    def __init__(self, group: str, send: Callable[..., Awaitable[Sent]], app: Sender | None) -> None:
+        self.group, self._send, self.app = group, send, app
 
     @sends
     async def send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
@@ -68,3 +42,38 @@ class Context:
         if self.app is None:
             raise RuntimeError("This context belongs to no app. Fix: test the handler with app.test().")
         return BlockingApp(self.app, self)
+
+
+class Context(SendingContext):
+    """One attempt at one record.
+
+    record     the record; key and value have the topic's types
+    attempt    1 the first time
+    origin     where the record was first sent: `topic`, `partition`, `offset`, `timestamp_ms`. In a retry this differs
+               from `record`
+    group      the subscription's group
+
+        async def bill(order: Order, ctx: Context) -> None:
+            await ctx.send("invoices", Invoice(order.id), key=ctx.key)
+
+    A test that calls a handler itself can create a context without `app`: then only `send` is called.
+    """
+
+    __slots__ = ("attempt", "origin", "record")
+
+    def __init__(
+        self, record: ConsumerRecord, origin: History, group: str, send: Callable[..., Awaitable[Sent]],
+        app: Sender | None = None,
+    ) -> None:  # fmt: skip
+        SendingContext.__init__(self, group, send, app)
+        self.record, self.origin, self.attempt = record, origin, origin.attempts + 1
+
+    @property
+    def key(self) -> Any:
+        """The record's key."""
+        return self.record.key
+
+    @property
+    def headers(self) -> Sequence[tuple[str, bytes | None]]:
+        """The record's headers, in order. A name may appear more than once."""
+        return self.record.headers

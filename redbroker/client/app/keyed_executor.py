@@ -142,6 +142,11 @@ class KeyedExecutor(Generic[R]):
             return self._now_s() - started_s
         return 0.0
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no handler runs or is due."""
+        return not self.in_flight
+
     def has_cancelled(self, task: asyncio.Task[Any]) -> bool:
         """Whether `remove` cancelled this handler's task."""
         return task in self._cancelled

@@ -136,11 +136,13 @@ class Outbox:
         of_partition = self._results.setdefault(TopicPartition(record.topic, record.partition), {})
         if (before := of_partition.get(record.offset)) is not None:
             before.close()
-        at = first or record
-        topic = self._app.engine.topics.get(at.topic)
-        source = f"{self._consumer.config.group_id}/{topic and topic.id}/{at.partition}/{at.offset}"
-        results = of_partition[record.offset] = Results(self._app, source)
+        results = of_partition[record.offset] = Results(self._app, self.source_of(first or record))
         return results
+
+    def source_of(self, at: ConsumerRecord | History) -> str:
+        """A text that identifies this group and the record at this place."""
+        topic = self._app.engine.topics.get(at.topic)
+        return f"{self._consumer.config.group_id}/{topic and topic.id}/{at.partition}/{at.offset}"
 
     def of(self, record: ConsumerRecord) -> Results:
         """The results of the current attempt at a record."""

@@ -71,11 +71,13 @@ class RecordProcessor:
         self._outbox = outbox
         self._subscription, self._consumer, self._commits = subscription, consumer, commits
         self._sender, self._clock = sender, clock
-        self._handler = Handler(subscription.handler, subscription.timeout_s, clock, is_cancelled)
+        self._handler = Handler(subscription.handler, subscription.timeout_s, clock, is_cancelled, subscription.context)
         self._tracebacks = LoggedTracebacks()
         self.counts = Counts()
         self.failures: list[tuple[ConsumerRecord, Exception]] | None = None
         """Failed records with their exceptions, if a test sets a list."""
+        self.stopped_at: dict[TopicPartition, int] = {}
+        """The offset at which a batch has stopped the subscription. The records before it are done."""
 
     def close(self) -> None:
         """End the threads of a handler that is not async."""
@@ -114,16 +116,8 @@ class RecordProcessor:
     async def _deliver(self, record: ConsumerRecord, span: Any) -> None:
         subscription = self._subscription
         self._handler.check_threads()
-        if isinstance(record.value, BrokenBatchError):
-            await self._undecodable(record._replace(value=record.value.batch), record.value)
-            return
-        if record.topic != subscription.topic.name and self.is_of_another_group(history_of(record)):
-            return
-        try:
-            decoded = subscription.topic.decode(record)
-        except Exception as error:
-            await self._undecodable(record, error)
-            record_error(span, error)
+        decoded = await self._decode(record, span)
+        if decoded is None:
             return
         first = None if record.topic == subscription.topic.name else history_of(record)
         results = None if self._outbox is None else self._outbox.begin(record, first)
@@ -144,6 +138,21 @@ class RecordProcessor:
             record_error(span, error)
             return
         self.counts.handled += 1
+
+    async def _decode(self, record: ConsumerRecord, span: Any) -> ConsumerRecord | None:
+        """Return the record with the types of its topic. None if it is done without the handler."""
+        topic = self._subscription.topic
+        if isinstance(record.value, BrokenBatchError):
+            await self._undecodable(record._replace(value=record.value.batch), record.value)
+            return None
+        if record.topic != topic.name and self.is_of_another_group(history_of(record)):
+            return None
+        try:
+            return topic.decode(record)
+        except Exception as error:
+            await self._undecodable(record, error)
+            record_error(span, error)
+            return None
 
     async def _send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
         """What `Context.send` does without `exactly_once`."""

@@ -2,6 +2,7 @@
 
 Consumer.getmany ──► not due yet: pause the partition until then
                 └──► KeyedExecutor: in order per partition or key ──► RecordProcessor ──► done
+With `batch`, BatchExecutor and BatchProcessor have their places.
 committed: per partition, the offset of the first record that is not done
 """
 
@@ -16,6 +17,8 @@ from typing import Any
 
 from redbroker.background import stop
 from redbroker.client.app import retries
+from redbroker.client.app.batch_executor import BatchExecutor
+from redbroker.client.app.batch_processor import BatchProcessor
 from redbroker.client.app.commits import SubscriptionCommits
 from redbroker.client.app.copies import Sender
 from redbroker.client.app.finished_retries import FinishedRetries
@@ -46,7 +49,7 @@ COMMIT_S = 0.2
 CONCURRENCY = 16
 """Default of `concurrency`, unless `parallel_by_key` is larger."""
 IN_FLIGHT = 50
-"""Records in flight at which a partition is paused, or two per parallel handler if that is more."""
+"""Records in flight at which a partition is paused, or two per parallel handler, or two batches, if that is more."""
 POLL_MS = 1_000
 LAST_COMMIT_MS = 5_000
 """Timeout of the last commit at a stop. If it fails, the records are handled again."""
@@ -79,18 +82,26 @@ class SubscriptionRunner(Runner, RebalanceListener):
         if subscription.exactly_once:
             of_member = MemberTransactions(self.consumer.config, self.consumer.commits, producer)
             self.outbox = Outbox(sender, self.consumer, of_member, producer.config.buffer_bytes)
+        parallel, batch = subscription.parallel_by_key, subscription.batch or 1
         self.commits = SubscriptionCommits(
-            self.consumer, self._done, exclusive, counting=subscription.dlq is not None, outbox=self.outbox
+            self.consumer, self._done, exclusive, counting=subscription.dlq is not None, outbox=self.outbox, batch=batch
         )
-        self.processor = RecordProcessor(
+        self.processor = (RecordProcessor if subscription.batch is None else BatchProcessor)(
             subscription, self.consumer, self.commits, sender, clock, self._is_cancelled, self.outbox
         )
-        parallel = subscription.parallel_by_key
-        self.executor: KeyedExecutor[ConsumerRecord] = KeyedExecutor(
-            self.processor.process, parallel=parallel, most=max(IN_FLIGHT, 2 * parallel),
-            concurrency=subscription.concurrency or max(CONCURRENCY, parallel),
-            sequential_to=self.commits.delivered_to, on_room=self._resume,
-        )  # fmt: skip
+        most, concurrency = max(IN_FLIGHT, 2 * parallel * batch), subscription.concurrency or max(CONCURRENCY, parallel)
+        self.executor: KeyedExecutor[ConsumerRecord] | BatchExecutor[ConsumerRecord]
+        if isinstance(self.processor, BatchProcessor):
+            self.executor = BatchExecutor(
+                self.processor.process_batch, size=batch, wait_ms=subscription.batch_wait_ms or 0, most=most,
+                concurrency=concurrency, alone_to=self.commits.delivered_to, on_room=self._resume, clock=clock,
+            )  # fmt: skip
+        else:
+            self.executor = KeyedExecutor(
+                self.processor.process, parallel=parallel, most=most, concurrency=concurrency,
+                sequential_to=self.commits.delivered_to, on_room=self._resume,
+            )  # fmt: skip
+        self._poll_records = max(self.consumer.config.max_poll_records, batch)
         self.counts = self.processor.counts
         self._task: asyncio.Task[Any] | None = None  # of `run`
         self._polling = False  # all polled records are submitted
@@ -145,7 +156,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         return not self.commits.starting
 
     async def is_settled(self) -> bool:
-        return await self.has_started_all() and not (self.executor.in_flight or (self.outbox and self.outbox.nbytes))
+        return await self.has_started_all() and self.executor.is_idle and not (self.outbox and self.outbox.nbytes)
 
     # --- reading and committing ----------------------------------------------------------------------------------
 
@@ -166,7 +177,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
                     task.result()
             finally:
                 await stop(*tasks, *self.postponed.values())
-                offsets = await self.executor.close(self.subscription.drain_s)
+                offsets = await self.executor.close(self.subscription.drain_s) | self.processor.stopped_at
                 self.processor.close()
                 with contextlib.suppress(KafkaError, TimeoutError):
                     await self.commits.commit(offsets, LAST_COMMIT_MS, closing=self.consumer.assignment())
@@ -192,7 +203,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
     async def _poll(self) -> list[ConsumerRecord]:
         self._polling = True
         try:
-            return await self.consumer.getmany(timeout_ms=POLL_MS)
+            return await self.consumer.getmany(self._poll_records, POLL_MS)
         finally:
             self._polling = False
 

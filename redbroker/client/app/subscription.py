@@ -6,10 +6,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Literal, Protocol
 
-from redbroker.arguments import check_numbers
+from redbroker.arguments import check_numbers, whole_number
 from redbroker.client.app import retries
+from redbroker.client.app.batch_context import BatchContext
 from redbroker.client.app.config import SubscriptionConfig
-from redbroker.client.app.handlers import Handler
+from redbroker.client.app.context import Context
+from redbroker.client.app.handlers import Handler, is_context, parameters_of
 from redbroker.client.app.retries import Retry
 from redbroker.client.app.value_types import check_value_type
 from redbroker.client.config import configure
@@ -22,6 +24,7 @@ __all__ = ["DeclaredTopic", "Subscription", "Undecodable"]
 
 Undecodable = Literal["raise", "skip", "dead-letter"]
 CONCURRENCY_MAX = 1_000
+BATCH_MAX = 10_000
 
 
 class DeclaredTopic(Protocol):
@@ -36,7 +39,7 @@ class DeclaredTopic(Protocol):
     @property
     def configs(self) -> Mapping[str, ConfigValue]: ...
     @property
-    def types(self) -> tuple[Any, Any]: ...
+    def value_type(self) -> Any: ...
     @property
     def has_schemas(self) -> bool: ...
     async def load_schemas(self, records: Sequence[ConsumerRecord]) -> None: ...
@@ -61,6 +64,8 @@ class Subscription:
     drain_s: float
     stuck_after_s: float
     exactly_once: bool
+    batch: int | None
+    batch_wait_ms: int | None
     settings: Mapping[str, Any]
 
     def __post_init__(self) -> None:
@@ -86,6 +91,7 @@ class Subscription:
             raise ValueError(f"delivery_limit = {self.delivery_limit} is wrong: 1 or more.")
         if self.timeout_s is not None and self.timeout_s <= 0:
             raise ValueError(f"timeout_s = {self.timeout_s} is wrong: above 0.")
+        self._check_batch()
         self.check_handler()
         if not isinstance(self.retry, Retry):
             raise TypeError(f"retry = {self.retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
@@ -95,13 +101,41 @@ class Subscription:
             raise ValueError(
                 f"dlq = {self.dlq!r} is wrong: it is the topic itself, so dead letters would be handled in a loop."
             )
-        own = {each.name for each in fields(self)} - {"settings"}
+        own = {each.name.removesuffix("_ms") for each in fields(self)} - {"settings"}
         configure(SubscriptionConfig, None, None, self.settings, shared=True, arguments=own)
+
+    def _check_batch(self) -> None:
+        if self.batch is None:
+            if self.batch_wait_ms is not None:
+                raise ValueError("batch_wait has no effect without batch. Fix: add batch=500, or remove batch_wait.")
+            return
+        if isinstance(self.batch, bool):
+            raise TypeError(f"batch = {self.batch} is wrong: it is the most records in a list, as in batch=500.")
+        object.__setattr__(self, "batch", whole_number("batch", self.batch))
+        if not 1 <= self.batch <= BATCH_MAX:
+            raise ValueError(f"batch = {self.batch} is wrong: 1 to {BATCH_MAX}.")
+        if self.parallel_by_key > 1:
+            raise ValueError(
+                "batch and parallel_by_key cannot be combined: a batch has the records of a partition in order, with"
+                " all keys. Fix: remove parallel_by_key. The batches of several partitions run at the same time."
+            )
 
     def check_handler(self) -> str | None:
         """Return the log line for a wrong annotation. Raises TypeError if the handler cannot handle these records."""
-        handler = Handler(self.handler)
-        return check_value_type(self.handler, handler.name, handler.value_type, self.topic.types[1], "topic")
+        is_batch = self.batch is not None
+        for each in parameters_of(self.handler) if callable(self.handler) else ():
+            if is_batch and is_context(each.annotation, Context):
+                raise TypeError(f"With batch, {each.name} cannot be a Context. Fix: annotate it with BatchContext.")
+            if not is_batch and each.annotation is BatchContext:
+                raise TypeError(f"{each.name} is a BatchContext. Fix: add batch=500, or annotate it with Context.")
+        handler = Handler(self.handler, kind=self.context)
+        declared = self.topic.value_type
+        return check_value_type(self.handler, handler.name, handler.value_type, declared, "topic", batch=is_batch)
+
+    @property
+    def context(self) -> type:
+        """The class of the handler's context."""
+        return Context if self.batch is None else BatchContext
 
     @property
     def when_undecodable(self) -> Undecodable:

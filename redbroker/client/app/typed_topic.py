@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Generic, Unpack
+from typing import TYPE_CHECKING, Any, Generic, Unpack, overload
 
 from typing_extensions import TypeVar
 
@@ -13,6 +13,7 @@ from redbroker.arguments import whole_number
 from redbroker.client.app.blocking_sends import BlockingTopic
 from redbroker.client.app.encoding import BY_TYPE, Encoding, encode_parts, serdes_of
 from redbroker.client.app.handler_call import sends
+from redbroker.client.app.queues.durations import Duration, in_ms
 from redbroker.client.app.retries import NEVER, Retry
 from redbroker.client.app.subscription import Subscription, Undecodable
 from redbroker.client.errors import SerializationError
@@ -25,8 +26,27 @@ from redbroker.streams.serdes import OwnSerde, with_text
 
 if TYPE_CHECKING:
     from redbroker.client.app.app import RedBroker
+    from redbroker.client.app.batch_context import BatchContext
+    from redbroker.client.app.context import Context
+    from redbroker.client.app.handler_types import BatchDecorator, Decorator
     from redbroker.client.keywords import SubscriptionSettings
     from redbroker.kafka_configs.values import ConfigValue
+
+    class Options(SubscriptionSettings, total=False):
+        """Further arguments of `TypedTopic.subscribe`, which describes them."""
+
+        parallel_by_key: int
+        concurrency: int | None
+        timeout_s: float | None
+        retry: Retry
+        dlq: str | None
+        delivery_limit: int
+        undecodable: Undecodable | None
+        to: str | None
+        drain_s: float
+        stuck_after_s: float
+        exactly_once: bool
+
 
 __all__ = ["DRAIN_S", "TypedTopic"]
 
@@ -86,6 +106,8 @@ class TypedTopic(Generic[K, V]):
         self.app, self.name, self.partitions, self.configs = app, name, partitions, without_units(configs)
         self.new_partitions = partitions  # if the app creates the topic. None: as the settings say
         self.types = key, value
+        is_unknown = value is bytes and (value_encoding.deserializer or value_encoding.schema)  # `value` is not set
+        self.value_type: Any = Any if is_unknown else value  # what handlers receive
         keys, values = serdes_of(name, "key", key, key_encoding), serdes_of(name, "value", value, value_encoding)
         self._key, self._value = keys.in_topic, values.in_topic
         self.schemas = [each.schema for each in (keys, values) if each.schema is not None]
@@ -138,6 +160,12 @@ class TypedTopic(Generic[K, V]):
         """Return the record with key and value of the declared types. Raises `DeserializationError` if that fails."""
         return decode_record(record, self._key, self._value)
 
+    @overload
+    def subscribe(self, *, group: str, batch: None = None, **options: Unpack[Options]) -> Decorator[V, Context]: ...
+    @overload
+    def subscribe(
+        self, *, group: str, batch: int, batch_wait: Duration | None = None, **options: Unpack[Options]
+    ) -> BatchDecorator[V, BatchContext]: ...
     @keywords_only("@topic.subscribe(group=…)")
     def subscribe(
         self,
@@ -154,6 +182,8 @@ class TypedTopic(Generic[K, V]):
         drain_s: float = DRAIN_S,
         stuck_after_s: float = 300.0,
         exactly_once: bool = False,
+        batch: int | None = None,
+        batch_wait: Duration | None = None,
         **settings: Unpack[SubscriptionSettings],
     ) -> Callable[[H], H]:
         """Register a handler for this topic's records. It is called with the value, and with a `Context` if it has one.
@@ -174,6 +204,9 @@ class TypedTopic(Generic[K, V]):
                          with the offset of the record. So each record has its results once, whatever fails. What else
                          the handler does, such as a request to another service, may happen more than once.
                          `ctx.send` returns the offset -1
+        batch            call the handler with a list of up to so many values of one partition, and a `BatchContext`.
+                         `concurrency` and `timeout_s` then apply to calls. For `to`, it returns one result per value
+        batch_wait       how long a record waits for a full batch, as "1s". Default: not at all
 
         Further settings are those of the consumer. Functions that are not async run in threads. Threads cannot be
         cancelled, and do not delay the end of the process.
@@ -196,6 +229,8 @@ class TypedTopic(Generic[K, V]):
                     drain_s,
                     stuck_after_s,
                     exactly_once,
+                    batch,
+                    None if batch_wait is None else in_ms("batch_wait", batch_wait),
                     settings,
                 )
             )

@@ -153,3 +153,9 @@ async def test_a_careless_annotation_is_logged_once_and_its_handler_runs(caplog:
         " the topic."
     )
     assert "work takes str, but the queue has values of bytes. Fix: annotate it with bytes" in of_queue
+
+
+def test_a_deserializer_without_a_declared_type_may_return_anything() -> None:
+    app = RedBroker("redis://localhost:1")
+    app.topic("orders", value_deserializer=lambda data: data).subscribe(group="g", batch=5)(handler_of(list[Order]))
+    assert app.subscriptions[0].check_handler() is None

@@ -1,0 +1,336 @@
+"""Batch handlers: what becomes of each record."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from redbroker import Avro, BatchContext, Context, RedBroker, Retry
+from redbroker.client.connection import Connection
+from tests.support.reading import FIRST, append, reader, values
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+NOWHERE = "redis://localhost:1"
+TWICE = Retry(attempts=2, backoff_s=10)
+
+
+def numbers_of(app: RedBroker) -> Any:
+    app.topic("results", key=str, value=int, partitions=1)
+    return app.topic("numbers", key=str, value=int, partitions=1)
+
+
+async def send_all(t: Any, count: int) -> None:
+    for number in range(count):
+        await t.send("numbers", number, key=f"k{number}", headers={"n": b"%d" % number})
+
+
+async def test_only_the_named_records_are_retried(caplog: pytest.LogCaptureFixture) -> None:
+    app, calls = RedBroker(NOWHERE), []
+    caplog.set_level(logging.INFO)
+
+    @numbers_of(app).subscribe(group="g", batch=4, batch_wait="1s", retry=TWICE, dlq="dead")
+    async def handle(numbers: list[int], ctx: BatchContext) -> None:
+        calls.append([(each.key, dict(each.headers)["n"], each.attempt, each.origin.offset) for each in ctx.records])
+        for number, record in zip(numbers, ctx.records, strict=True):
+            if number == 1 and record.attempt == 1:
+                record.fail(TimeoutError())
+            with record:
+                print(1 / (number - 3))
+        numbers.clear()  # the list belongs to the handler
+
+    async with app.test() as t:
+        await send_all(t, 4)
+        await t.advance(11)
+        assert calls == [
+            [("k0", b"0", 1, 0), ("k1", b"1", 1, 1), ("k2", b"2", 1, 2), ("k3", b"3", 1, 3)],
+            [("k1", b"1", 2, 1), ("k3", b"3", 2, 3)],
+        ]
+        [dead] = await t.records("dead")
+        assert (dead.key, dead.value) == (b"k3", b"3")
+        assert b"1 / (number - 3)" in (dict(dead.headers)["redbroker-traceback"] or b"")
+        [health] = app.health()["subscriptions"]
+        assert [health[name] for name in ("handled", "retried", "dead", "in_flight")] == [3, 2, 1, 0]
+    assert [vars(each)["offset"] for each in caplog.records if "attempt 1 of 2" in each.message] == [1, 3]
+
+
+async def test_an_exception_or_a_timeout_fails_all_records() -> None:
+    app, contexts = RedBroker(NOWHERE), list[BatchContext]()
+
+    @numbers_of(app).subscribe(group="g", batch=3, batch_wait="1s", timeout_s=5, retry=TWICE, dlq="dead")
+    async def handle(numbers: list[int], ctx: BatchContext) -> None:
+        contexts.append(ctx)
+        if ctx.records[0].attempt == 1:
+            ctx.records[1].fail(KeyError("its own"))
+            raise ValueError("all")
+        with ctx.records[0]:
+            await asyncio.Event().wait()
+
+    async with app.test() as t:
+        await send_all(t, 3)
+        await t.advance(15)
+        assert [type(error) for _, error in t.failures] == [ValueError, KeyError, ValueError, *[TimeoutError] * 3]
+        assert await t.sent("dead") == [b"0", b"1", b"2"]
+    with pytest.raises(RuntimeError, match="too late for a record to fail"):
+        contexts[0].records[0].fail(ValueError())
+    with pytest.raises(TypeError, match="it is an exception"):
+        contexts[0].records[0].fail("no customer")  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("policy", ["skip", "dead-letter"])
+async def test_a_record_that_cannot_be_decoded_is_left_out(policy: str) -> None:
+    app, calls = RedBroker(NOWHERE), list[Any]()
+    numbers_of(app).subscribe(group="g", batch=4, batch_wait="1s", dlq="dead", undecodable=policy)(calls.append)
+    async with app.test() as t:
+        for value in (b"1", b"{", None, b"2", *[b"{"] * 4):
+            await app.send_bytes("numbers", value)
+        await t.settle()
+        assert calls == [[1, None, 2]]
+        assert len(await t.sent("dead")) + app.health()["subscriptions"][0]["skipped"] == 5
+
+
+@pytest.mark.parametrize("exactly_once", [False, True])
+async def test_a_record_that_stops_the_app_is_the_first_that_is_not_committed(
+    connection: Connection, exactly_once: bool
+) -> None:
+    await append(connection, await connection.engine.topics.create("orders", 1), b"0", b"1", b"{", b"3")
+    app = RedBroker(connection)
+    app.topic("orders", value=int).subscribe(group="g", batch=9, to="results", exactly_once=exactly_once)(lambda n: n)
+    async with app:
+        await until(lambda: app.failure is not None)
+    assert "cannot be decoded" in str(app.failure)
+    assert (await connection.engine.offsets.fetch("g", [FIRST]))[FIRST].offset == 2
+    async with reader(connection, "results") as results:
+        assert await values(results, 2) == [b"0", b"1"]
+
+
+async def test_a_failure_without_a_dlq_stops_the_app_before_it_stores_or_commits(connection: Connection) -> None:
+    await append(connection, await connection.engine.topics.create("orders", 1), b"0", b"1", b"2")
+    app = RedBroker(connection)
+
+    @app.topic("orders", value=int).subscribe(group="g", batch=9, retry=Retry(on=(TimeoutError,)))
+    async def handle(numbers: list[int], ctx: BatchContext) -> None:
+        ctx.records[0].fail(TimeoutError())
+        ctx.records[1].fail(ValueError("final"))
+
+    async with app:
+        [runner] = app.running
+        await until(lambda: app.failure is not None)
+    assert (str(app.failure), runner.counts.retried) == ("final", 0)
+    assert all(each.offset <= 0 for each in (await connection.engine.offsets.fetch("g", [FIRST])).values())
+
+
+@pytest.mark.parametrize("exactly_once", [False, True])
+async def test_each_result_has_the_key_and_the_fate_of_its_record(exactly_once: bool) -> None:
+    app = RedBroker(NOWHERE)
+
+    @numbers_of(app).subscribe(group="g", batch=5, batch_wait="1s", to="results", dlq="dead", exactly_once=exactly_once)
+    def handle(numbers: Sequence[int], ctx: BatchContext) -> list[Any]:
+        ctx.records[1].fail(ValueError())
+        return [0, 10, None, "no number", 40]
+
+    async with app.test() as t:
+        await send_all(t, 5)
+        assert [(each.key, each.value) for each in await t.records("results")] == [("k0", 0), ("k4", 40)]
+        assert await t.sent("dead") == [b"1", b"3"]
+        await send_all(t, 2)
+        await t.advance(1)
+        assert "returned 5 results for 2 records. Fix: return a list" in str(t.failures[-2][1])
+        assert (len(await t.sent("results")), len(await t.sent("dead"))) == (2, 4)
+
+
+@pytest.mark.parametrize("plain", [False, True])
+@pytest.mark.parametrize("in_blocks", [False, True])
+async def test_exactly_once_stores_no_send_of_a_failed_record(plain: bool, in_blocks: bool) -> None:
+    app, calls = RedBroker(NOWHERE), []
+    numbers = numbers_of(app)
+
+    def end(numbers: list[int], ctx: BatchContext) -> None:
+        calls.append(numbers)
+        for number, record in zip(numbers, ctx.records, strict=True):
+            if number == 1 and record.attempt == 1:
+                record.fail(ValueError())
+
+    async def handle(numbers: list[int], ctx: BatchContext) -> None:
+        for number, record in zip(numbers, ctx.records, strict=True):
+            if in_blocks:
+                with record:
+                    await asyncio.create_task(app.send("results", number))
+            else:
+                await ctx.send("results", number)
+        end(numbers, ctx)
+
+    def handle_plain(numbers: list[int], ctx: BatchContext) -> None:
+        for number, record in zip(numbers, ctx.records, strict=True):
+            if in_blocks:
+                with record:
+                    ctx.blocking.send("results", number)
+            else:
+                app.topics["results"].blocking.send(number)
+        end(numbers, ctx)
+
+    subscribe = numbers.subscribe(group="g", batch=3, batch_wait="1s", retry=TWICE, exactly_once=True)
+    subscribe(handle_plain if plain else handle)
+    async with app.test() as t:
+        await send_all(t, 3)
+        assert await t.sent("results") == [0, 2]
+        await t.advance(11)
+        assert await t.sent("results") == [0, 2, 1]
+        assert app.health()["subscriptions"][0]["handled"] == 3
+    assert calls == ([[0, 1, 2], [1]] if in_blocks else [[0, 1, 2], [0, 2], [1]])
+
+
+async def test_jobs_of_a_batch_have_their_own_ids_and_results() -> None:
+    app, ids = RedBroker(NOWHERE), list[str]()
+    jobs = app.queue("jobs", value=int)
+    jobs.worker(lambda number: number * 2)
+
+    @numbers_of(app).subscribe(group="g", batch=2, batch_wait="1s", exactly_once=True)
+    async def handle(numbers: list[int]) -> None:
+        ids.extend([(await jobs.send(each, result=True)).id for each in numbers])
+
+    async with app.test() as t:
+        await send_all(t, 4)
+        assert [await app.job(id).result() for id in ids] == [0, 2, 4, 6]
+
+
+async def test_the_schemas_of_all_records_are_loaded() -> None:
+    def app_with(field: str) -> RedBroker:
+        app = RedBroker(NOWHERE, schema_registry_url="mock://batches")
+        fields = [{"name": "id", "type": "int"}, {"name": field, "type": "int", "default": 0}]
+        schema = Avro(json.dumps({"type": "record", "name": "Order", "fields": fields}))
+        app.topic("orders", value=dict, value_schema=schema, partitions=1)
+        return app
+
+    stored, calls = list[Any](), list[Any]()
+    for number, field in enumerate(("a", "b")):
+        async with (writer := app_with(field)).test():
+            await writer.topics["orders"].register_schemas()
+            stored.append(writer.to_bytes("orders", None, {"id": number, field: 1})[1])
+    app = app_with("c")
+    app.topics["orders"].subscribe(group="g", batch=2, batch_wait="1s")(calls.append)
+    async with app.test() as t:
+        for value in stored:
+            await app.send_bytes("orders", value)
+        await t.settle()
+    assert [[each["id"] for each in call] for call in calls] == [[0, 1]]
+
+
+async def test_a_delayed_job_has_the_same_id_in_each_batch() -> None:
+    app, ids = RedBroker(NOWHERE), dict[int, set[str]]()
+    jobs = app.queue("jobs", value=int)
+
+    @numbers_of(app).subscribe(group="g", batch=3, batch_wait="1s", retry=TWICE, dlq="dead", exactly_once=True)
+    async def handle(numbers: list[int], ctx: BatchContext) -> None:
+        for number, record in zip(numbers, ctx.records, strict=True):
+            with record:
+                ids.setdefault(number, set()).add((await jobs.send(number, delay="1m")).id)
+                assert number != 1 or record.attempt == 2
+        with pytest.raises(RuntimeError, match="Fix: send it within `with record:`"):
+            await jobs.send(9, delay="1m")
+
+    done = list[int]()
+    jobs.worker(done.append)
+    async with app.test() as t:
+        await send_all(t, 3)
+        await t.advance(80)
+        assert len(t.failures) == 1
+    assert sorted(done) == [0, 1, 2]
+    assert sum(map(len, ids.values())) == len(set.union(*ids.values())) == 3
+
+
+def single(number: int) -> None: ...
+def texts(numbers: list[str]) -> None: ...
+def with_context(numbers: list[int], ctx: Context | None = None) -> None: ...
+def with_batch(numbers: Any, ctx: BatchContext) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("arguments", "handler", "message"),
+    [
+        ({"batch": 0}, print, "1 to 10000"),
+        ({"batch": True}, print, "as in batch=500"),
+        ({"batch": "500"}, print, "it is a whole number"),
+        ({"batch_wait": "1s"}, print, "Fix: add batch=500"),
+        ({"batch": 5, "batch_wait": "soon"}, print, 'Write batch_wait="30s"'),
+        ({"batch": 5, "parallel_by_key": 2}, print, "Fix: remove parallel_by_key"),
+        ({"batch": 5}, single, r"takes int, but a batch is a list\[int\]. Fix: annotate it with list\[int\]"),
+        ({"batch": 5}, texts, r"takes list\[str\]"),
+        ({"batch": 5}, with_context, "Fix: annotate it with BatchContext"),
+        ({}, with_batch, "Fix: add batch=500, or annotate it with Context"),
+    ],
+)
+def test_what_makes_no_sense_is_rejected(arguments: dict[str, Any], handler: Any, message: str) -> None:
+    with pytest.raises((TypeError, ValueError), match=message):
+        numbers_of(RedBroker(NOWHERE)).subscribe(group="g", **arguments)(handler)
+
+
+SERVICE = """
+import os, random, sys
+from redbroker import BatchContext, RedBroker, Retry
+
+app = RedBroker(sys.argv[1], session_timeout_ms=1_000, heartbeat_interval_ms=100)
+
+@app.topic("orders", value=int).subscribe(
+    group="g", batch=100, to="results", exactly_once=True, dlq="dead", delivery_limit=2,
+    retry=Retry(attempts=20, backoff_s=0.01, backoff="fixed"),
+)
+async def handle(numbers: list[int], ctx: BatchContext) -> list[int]:
+    for number, record in zip(numbers, ctx.records):
+        await ctx.send("copies", number)
+        with record:
+            await ctx.send("own", number)
+            if number != 1_450 and random.random() < 0.01:
+                raise ValueError(number)
+    if 1_450 in numbers:
+        print(len(numbers), flush=True)
+        os.kill(os.getpid(), 9)
+    return numbers
+
+app.run()
+"""
+
+
+@pytest.mark.system
+async def test_a_record_that_kills_its_process_is_the_only_dead_letter(valkey: Server, tmp_path: Path) -> None:
+    """Other records fail at random meanwhile. Each has its results once, in whichever way they are sent."""
+    numbers, processes = [b"%d" % number for number in range(2_000)], list[subprocess.Popen[bytes]]()
+    expected = Counter(numbers) - Counter([b"1450"])
+
+    async def restart() -> None:
+        while True:
+            if not processes or processes[-1].poll() is not None:
+                command = [sys.executable, "-c", SERVICE, valkey.unix_url]
+                with (tmp_path / "sizes").open("ab") as sizes:
+                    processes.append(subprocess.Popen(command, stdout=sizes))  # noqa: ASYNC220
+            await asyncio.sleep(0.05)
+
+    async with Connection(valkey.unix_url) as connection:
+        await append(connection, await connection.engine.topics.create("orders", 1), *numbers)
+        restarting = asyncio.create_task(restart())
+        try:
+            for topic in ("results", "copies", "own"):
+                async with reader(connection, topic) as consumer, asyncio.timeout(90):
+                    found = Counter[Any]()
+                    while found.total() < expected.total():
+                        found.update(each.value for each in await consumer.getmany())
+                    assert found == expected
+                    assert await consumer.getmany(timeout_ms=100) == []
+            async with reader(connection, "dead") as dead:
+                assert await values(dead, 1) == [b"1450"]
+                assert await dead.getmany(timeout_ms=100) == []
+        finally:
+            restarting.cancel()
+            for each in processes:
+                each.kill()
+                each.wait()
+    assert (tmp_path / "sizes").read_text().split() == ["100", "100", "1", "1"]
