@@ -33,10 +33,11 @@ LOWEST := $(addprefix tests/, \
 lowest: .venv/.lowest ## run a part of the tests with the lowest version of each dependency; ARGS=tests: all of them
 	@.venv/lowest/bin/python -m pytest -n 4 --dist worksteal $(or $(ARGS),$(LOWEST))
 
-check: .venv/.check  ## check style, format, types and imports
+check: .venv/.check  ## check style, format, types and imports; with npm, also the examples with pyright
 	@$(PY) -m ruff check .
 	@$(PY) -m ruff format --check .
 	@$(PY) -m mypy
+	@$(PY) -m tests.support.pyright
 	@.venv/bin/lint-imports
 
 bench: .venv/.bench  ## run the benchmarks; results are in bench/results
