@@ -141,7 +141,14 @@ class MemoryAnnouncements(Announcements):
 
     def __init__(self, storage: MemoryStorage) -> None:
         super().__init__()
-        storage.server.publish = lambda channel, text: self._loop.call_soon(self.received, channel, text)
+        storage.server.publish = self._publish
+        self._freed = 0
+
+    def _publish(self, channel: bytes, text: bytes) -> None:
+        if channel.endswith(b":free"):  # its counter is the time, which does not move by itself here
+            self._freed += 1
+            text = b"0 %d" % self._freed
+        self._loop.call_soon(self.received, channel, text)
 
     def moved_clock(self) -> None:
         """The clock was moved: every waiter reads again."""

@@ -277,3 +277,19 @@ async def test_advance_does_not_stop_each_minute_to_delete_finished_jobs() -> No
         await mails.send("first")
         await t.advance(100 * 365 * 86_400)
         assert await t.sent("mails") == []
+
+
+async def test_a_scheduled_job_sends_a_unique_one_at_the_last_moment_of_advance() -> None:
+    app, ran = RedBroker(), []
+    jobs = app.queue("jobs", value=int)
+    jobs.every("*/15 * * * *", 0, unique="schedule")
+
+    @jobs.worker
+    async def run(number: int) -> None:
+        ran.append(number)
+        if number == 0:
+            await jobs.send(1, unique="second")
+
+    async with app.test() as t:
+        await t.advance(900)
+    assert ran == [0, 1]
