@@ -46,3 +46,6 @@ class Runner(ABC):
 
     def report_failures(self, failures: list[tuple[ConsumerRecord, Exception]]) -> None:  # noqa: B027
         """Add each record whose handler fails to this list."""
+
+    async def pause(self, is_paused: bool) -> None:  # noqa: B027
+        """Begin no more jobs, or continue. Only queues do that."""

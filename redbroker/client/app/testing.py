@@ -18,6 +18,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol
 
+from redbroker.client.app.blocking_test import BlockingAppTest
 from redbroker.client.app.queues.options import level_names
 from redbroker.client.app.queues.signature import function_of
 from redbroker.client.clock import Clock, ManualClock
@@ -155,6 +156,14 @@ class AppTest:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self._stack.aclose()
+
+    def __enter__(self) -> BlockingAppTest:
+        blocking = BlockingAppTest(self, lambda: self._app.runners)
+        self._end = blocking._close
+        return blocking
+
+    def __exit__(self, *_: object) -> None:
+        self._end()
 
     async def send(
         self, topic: str, value: Any, *, key: Any = None, headers: Any = (), timestamp_ms: int | None = None

@@ -21,11 +21,13 @@ from typing import Any, TypeVar
 
 from redbroker.client.errors import as_exception
 
-__all__ = ["Threads", "keep_context"]
+__all__ = ["TEST_THREAD", "Threads", "keep_context"]
 
 T = TypeVar("T")
 Job = Callable[[], bool]
 """A call. Returns whether it has succeeded."""
+TEST_THREAD = contextvars.ContextVar[Callable[[Job], None] | None]("redbroker_test_thread", default=None)
+"""Within `with app.test()`: passes a call to the thread of the test."""
 
 
 class ContextExecutor(ThreadPoolExecutor):
@@ -70,6 +72,9 @@ class Threads:
                 loop.call_soon_threadsafe(self._ended, future, result, error)
             return error is None
 
+        if (in_test := TEST_THREAD.get()) is not None:
+            in_test(job)
+            return await future
         if self._idle:
             self._idle -= 1
         else:

@@ -108,7 +108,7 @@ class QueueRunner(Runner):
         self._ahead = 0  # how many jobs may wait
         self._read_at = worker.concurrency - 1  # read again with so many locked jobs
         self._room, self._locked, self._stopping = asyncio.Event(), asyncio.Event(), False
-        self._wakeup = Wakeup()
+        self._wakeup, self._locking, self._is_paused = Wakeup(), asyncio.Lock(), False
         self._returning: asyncio.TimerHandle | None = None
         self._warned = False
         self._failure: asyncio.Future[None] = self._loop.create_future()
@@ -166,6 +166,11 @@ class QueueRunner(Runner):
     def report_failures(self, failures: list[tuple[ConsumerRecord, Exception]]) -> None:
         self.processor.failures = failures
 
+    async def pause(self, is_paused: bool) -> None:
+        async with self._locking:
+            self._is_paused = is_paused
+        self._wakeup.wake()
+
     async def next_due_ms(self) -> int | None:
         """When the next job of the queue can be locked. It may be in the past; None if there is none."""
         found, names = list[int](), {topic.name for topic, _ in self.membership.partitions}
@@ -216,8 +221,12 @@ class QueueRunner(Runner):
             if held > self._read_at or (self._suspect is not None and self._suspect.is_locked):
                 await self._wait_for_room()
                 continue
-            if await self._lock(self._worker.concurrency + self._ahead - held):
+            async with self._locking:
+                found = not self._is_paused and await self._lock(self._worker.concurrency + self._ahead - held)
+            if found:
                 counted_s = self._now_s()
+            elif self._is_paused:
+                await self._wakeup.wait(asyncio.Event().wait())
             elif not self._stopping:
                 await self._wakeup.wait(self._reader.wait(self.membership.partitions, READ_WAIT_S))
 
