@@ -71,7 +71,8 @@ def test_every_public_class_has_a_docstring(path: Path) -> None:
 @for_each(MODULES)
 def test_only_one_package_imports_redis_libraries(path: Path) -> None:
     """ruff allows only one package in an `import` statement."""
-    if not {ROOT / "redbroker" / "engine" / "redis", ROOT / "tests", ROOT / "bench"} & set(path.parents):
+    allowed = {ROOT / "redbroker" / "engine" / "redis", ROOT / "tests", ROOT / "bench"}
+    if not allowed & set(path.parents) and path != ROOT / "examples" / "from_celery.py":  # it reads Celery's keys
         assert not REDIS & set(re.findall(r"^ *(?:import|from(?= \S+ import )) (\w+)", path.read_text(), re.M))
 
 
@@ -128,7 +129,7 @@ def test_every_test_file_has_the_name_of_its_module() -> None:
         if inside.parts[0] in BEHAVIOUR_TESTS or inside == Path("test_house.py"):
             continue
         if inside.parts[0] in ("workers", "bench", "examples", "grafana"):
-            tested = [ROOT / inside.parent / f"{name}.py"]
+            tested = [ROOT / inside.parent / f"{name}.py", ROOT / inside.parent / name]
         else:
             tested = [ROOT / "redbroker" / inside.parent / f"{name}.py", ROOT / "redbroker" / inside.parent / name]
         if not any(module.exists() for module in tested):

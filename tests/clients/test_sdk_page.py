@@ -58,12 +58,21 @@ async def test_the_service_of_the_readme_runs() -> None:
 
 
 async def test_the_service_of_the_page_for_celery_users_runs() -> None:
-    [block] = re.findall(r"^```python\n(.*?)^```", (ROOT / "docs" / "from-celery.md").read_text(), re.M | re.S)
+    blocks = re.findall(r"^```python\n(.*?)^```", (ROOT / "docs" / "from-celery.md").read_text(), re.M | re.S)
     names: dict[str, Any] = {"__name__": "from_celery"}
-    exec(compile(block, "from-celery.md", "exec", dont_inherit=True), names)
+    exec(compile("".join(blocks), "from-celery.md", "exec", dont_inherit=True), names)
+
+    @names["tasks"].function
+    async def like_celery(job: redbroker.Job) -> None:
+        raise redbroker.TryAgain("30s") if job.attempt == 1 else ValueError("once")
+
     async with names["app"].test() as t:
-        await names["invoices"].send(names["Order"](id=7, customer="ann", cents=500))
-        assert not t.failures
+        assert await names["all_invoices"]([1, 2]) == ["1-en.pdf", "2-en.pdf"]
+        await names["close_month"].send([3])
+        await like_celery.send()
+        await t.advance(3600)
+        assert (await t.jobs(names["write_invoice"]))[2:] == [{"order": 3}]
+        assert [type(error) for _, error in t.failures] == [redbroker.TryAgain, ValueError]
 
 
 @pytest.mark.parametrize("name", EXAMPLES)

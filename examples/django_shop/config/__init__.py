@@ -1,0 +1,1 @@
+"""The settings of the project, and its app of RedBroker."""

@@ -1,0 +1,1 @@
+"""A Django app: orders, and the mails for them."""
