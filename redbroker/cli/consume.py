@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -26,6 +26,7 @@ from redbroker.operations.wording import counted
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.operations.reader import Reader
+    from redbroker.operations.schema_values import SchemaValues
     from redbroker.wire.records import Record
 
 
@@ -84,24 +85,34 @@ def command(
     ] = None,
     keys: Annotated[bool, typer.Option("--keys", "-k", help="Print key, tab, value.")] = False,
     headers: Annotated[bool, typer.Option("--headers", "-H", help="Print headers, tab, value.")] = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Do not decode records that have a schema.")] = False,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Print the records of a topic: the values, also keys and headers, or one JSON object per line.
 
     A terminal shows control characters as \\x1b. A file or pipe gets the data unchanged.
+    With REDBROKER_SCHEMA_REGISTRY_URL, Avro, Protobuf and JSON Schema are printed as JSON.
     """
     position, last = Position.parse(offset), Position.parse(until or "end")
     if follow and until:
         raise UsageError("--until stops at a position and --follow never stops: choose one of them")
     wanted = record_filter(key, grep)
+    settings = settings_for(storage)
+    schemas = None
+    if settings.schema_registry_url is not None and not raw:
+        from redbroker.operations.schema_values import SchemaValues
+
+        schemas = SchemaValues(settings)
     if output is Format.JSON:
-        printer: Print = json_printer(name)
+        printer: Print = json_printer(name, schemas)
     else:
         columns = [*(["%k"] if keys else []), *(["%h"] if headers else []), "%s"]
         printer = text_printer(name, form if form is not None else "\\t".join(columns) + "\\n")
     if sys.stdout.isatty():
         printer = terminal_printer(printer, output)
+    if schemas is not None:
+        printer, wanted = with_schemas(schemas, printer, wanted, output)
 
     async def work(engine: Engine) -> None:
         from redbroker.operations.reader import RETRY_S, Reader, log_ends
@@ -110,11 +121,16 @@ def command(
         starts = await resolve(engine, topic, position, partition or range(topic.partitions))
         ends = None if follow else await resolve(engine, topic, last, starts, until=True)
         reader = Reader(engine, topic, starts, ends)
-        left = count
+        left, warned = count, False
         out = sys.stdout.buffer
         while left != 0 and not reader.done:
             for found in await reader.batches():
-                records = reader.records(found)
+                records: Iterable[Record] = reader.records(found)
+                if schemas is not None:
+                    records = list(records)
+                    if (problem := await schemas.load(records)) and not warned:
+                        warn_of_registry(problem)
+                        warned = True
                 lines = [printer(found.partition, record) for record in records if wanted(record)][:left]
                 left = None if left is None else left - len(lines)
                 out.writelines(lines)
@@ -129,7 +145,31 @@ def command(
                 )
                 print(sentence, file=sys.stderr)
 
-    with_engine(settings_for(storage), work)
+    with_engine(settings, work)
+
+
+def with_schemas(
+    schemas: SchemaValues, printer: Print, wanted: Callable[[Record], bool], output: Format
+) -> tuple[Print, Callable[[Record], bool]]:
+    """The same printer and filter for decoded records. JSON keeps the bytes, so that `produce --json` can copy them."""
+
+    def printed(index: int, record: Record) -> bytes:
+        return printer(index, schemas.shown(record))
+
+    return printer if output is Format.JSON else printed, lambda record: wanted(schemas.shown(record))
+
+
+def warn_of_registry(problem: str) -> None:
+    """Print why records are not decoded."""
+    print(f"warning: {for_terminal(problem.encode()).decode()} Records are printed as bytes.", file=sys.stderr)
+
+
+def decoded_fields(schemas: SchemaValues, record: Record) -> dict[str, Any]:
+    """`decoded_key` and `decoded_value` for a JSON object, if these have a schema."""
+    import orjson
+
+    parts = {"decoded_key": schemas.decoded(record.key), "decoded_value": schemas.decoded(record.value)}
+    return {name: orjson.loads(each.json) for name, each in parts.items() if each is not None}
 
 
 def report_open_transactions(reader: Reader) -> None:
@@ -205,7 +245,7 @@ def _parts(form: str) -> Iterator[bytes | str]:
         at += 2
 
 
-def json_printer(topic: str) -> Print:
+def json_printer(topic: str, schemas: SchemaValues | None = None) -> Print:
     """A printer of one JSON object per line. Bytes that are not UTF-8 become `{"base64": …}`."""
     import orjson
 
@@ -219,6 +259,7 @@ def json_printer(topic: str) -> Print:
                 "key": text_or_base64(record.key),
                 "value": text_or_base64(record.value),
                 "headers": [[name, text_or_base64(value)] for name, value in record.headers],
+                **({} if schemas is None else decoded_fields(schemas, record)),
             },
             option=orjson.OPT_APPEND_NEWLINE,
         )

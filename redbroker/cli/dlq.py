@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.cli.completion import topic_names
-from redbroker.cli.consume import text_or_base64
+from redbroker.cli.consume import decoded_fields, text_or_base64, warn_of_registry
 from redbroker.cli.output import console, print_json, progress, show
 from redbroker.cli.running import connection_for, run, settings_for
 from redbroker.cli.shared import (
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from redbroker.engine.cluster.topic import Topic
     from redbroker.operations.dead_letters import Letter
     from redbroker.operations.resending import Resending
+    from redbroker.wire.records import Record
 
 app = typer.Typer(no_args_is_help=True, help="Show dead letters, and send them to their topics again.")
 
@@ -130,7 +131,11 @@ def show_letter(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Show one dead letter: why it failed, where it came from, and the record itself."""
+    from redbroker.operations.schema_values import SchemaValues
+
     chosen = [] if place is None else [_place(place)]
+    settings = settings_for(storage)
+    schemas = SchemaValues(settings)
 
     async def work(engine: Engine) -> Letter:
         from redbroker.operations.dead_letters import letters, newest, span_of
@@ -140,22 +145,26 @@ def show_letter(
         found = [letter async for letter in letters(engine, topic, span)]
         if not found:
             raise UsageError(f"{name} has no dead letter {place or ''}".rstrip() + f"; see `redbroker dlq list {name}`")
-        return max(found, key=lambda letter: letter.record.timestamp)
+        letter = max(found, key=lambda letter: letter.record.timestamp)
+        if problem := await schemas.load([letter.record]):
+            warn_of_registry(problem)
+        return letter
 
-    letter = with_engine(settings_for(storage), work)
+    letter = with_engine(settings, work)
     if output is Format.TEXT:
         screen = console()
-        for line in _page(letter):
+        for line in _page(letter, schemas.shown(letter.record)):
             screen.print(line)
         return
     content = {"key": text_or_base64(letter.record.key), "value": text_or_base64(letter.record.value)}
+    content |= decoded_fields(schemas, letter.record)
     headers = [[name, text_or_base64(value)] for name, value in letter.headers]
     print_json({**_summary(letter), "traceback": letter.header("traceback"), **content, "headers": headers})
 
 
-def _page(letter: Letter) -> Iterator[str]:
-    """The lines of a letter as text."""
-    came, record = letter.history, letter.record
+def _page(letter: Letter, record: Record) -> Iterator[str]:
+    """The lines of a letter as text. `record`: its record, decoded."""
+    came = letter.history
     yield f"cause      {letter.header('cause')}"
     yield f"failed     {moment_text(record.timestamp)}, attempt {came.attempts} of group {letter.header('group')}"
     yield f"came from  {record_name(came.topic, came.partition, came.offset)}, {moment_text(came.timestamp_ms)}"

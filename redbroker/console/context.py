@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from redbroker.console.access import Right
+from redbroker.console.values import Shown
 from redbroker.engine.storage_url import storage_name
 from redbroker.operations.lookups import topic_named
 
@@ -19,8 +21,15 @@ if TYPE_CHECKING:
     from redbroker.console.history import History
     from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
+    from redbroker.operations.schema_values import SchemaValues
+    from redbroker.wire.records import Record
 
 __all__ = ["Console", "console_of", "from_console", "topic_of", "visitor_of"]
+
+SCHEMAS_S = 2.0
+"""How long a page waits for the schema registry."""
+LISTED_BYTES = 64 * 1024
+"""Larger values are decoded only on their own page."""
 
 
 @dataclass(frozen=True)
@@ -31,6 +40,20 @@ class Console:
     access: Access
     history: History
     checkup: Checkup
+    schemas: SchemaValues
+
+    async def load_schemas(self, records: Iterable[Record]) -> str:
+        """Wait a moment for the schemas of the records on a page. Returns why they are not decoded, or ""."""
+        return await self.schemas.load(records, SCHEMAS_S)
+
+    def shown(self, data: bytes | None) -> Shown:
+        """How a key or value looks after that."""
+        found = self.schemas.decoded(data)
+        return Shown(data) if found is None else Shown(found.text, found.format)
+
+    def listed(self, data: bytes | None) -> bytes | None:
+        """The text of a key or value for a row of a list; the same bytes if they are not decoded."""
+        return data if data is None or len(data) > LISTED_BYTES else self.schemas.text(data)
 
     @property
     def engine(self) -> Engine:

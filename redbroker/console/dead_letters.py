@@ -109,9 +109,13 @@ async def topic_letters(request: Request) -> Response:
     rows = matching[:ROWS]
     older = found.ends_after(rows[-1][0] + 1 if len(matching) > ROWS else len(found.letters))
     waiting, sent = await waiting_in(console.engine, topic)
+    problem = await console.load_schemas(each.record for _, each in rows)
     return page(
-        request, "letters.html", topic=topic, cause=cause, all=every, before=before,
-        rows=[{"letter": each, "value": shown(each.record.value), "resent": is_resent(each)} for _, each in rows],
+        request, "letters.html", topic=topic, cause=cause, all=every, before=before, registry_problem=problem,
+        rows=[
+            {"letter": each, "value": shown(console.listed(each.record.value)), "resent": is_resent(each)}
+            for _, each in rows
+        ],
         causes=causes.most_common(CAUSES_MAX), counted_letters=len(wanted), waiting=waiting, sent=sent,
         older=offsets_text(older) if older else "", may_resend=visitor.changes(Right.READ_TOPIC, topic.name),
     )  # fmt: skip
@@ -138,7 +142,8 @@ async def letter_page(
     resent = found.record.offset in (await resent_of(console.engine, topic))[found.partition]
     return page(
         request, "letter.html", 400 if fault else 200, topic=topic, letter=found, resent=resent,
-        key=shown(found.record.key), value=shown(found.record.value), fault=fault,
+        registry_problem=await console.load_schemas([found.record]),
+        key=console.shown(found.record.key), value=console.shown(found.record.value), fault=fault,
         editable=typed if fault else _editable(found.record.value),
         headers=[(name, shown(value)) for name, value in found.headers[:HEADERS_MAX]],
         may_resend=visitor.changes(Right.READ_TOPIC, topic.name)

@@ -30,7 +30,8 @@ ROWS = 20
 
 async def keys(request: Request) -> Response:
     """`/topics/NAME/keys`."""
-    engine, topic = console_of(request).engine, await topic_of(request, Right.READ_TOPIC)
+    console, topic = console_of(request), await topic_of(request, Right.READ_TOPIC)
+    engine = console.engine
     partitions = range(min(topic.partitions, PARTITIONS_MAX))
     found = await engine.log.bounds([(topic, each) for each in partitions], fail_fast=True)
     bounds = {each: bound for each, bound in zip(partitions, found, strict=True) if isinstance(bound, Bounds)}
@@ -38,7 +39,8 @@ async def keys(request: Request) -> Response:
     scan = Scan(engine, topic, ends, bounds, pattern("", "text", ignore_case=True), backwards=True)
     messages = (await scan.page(MESSAGES, READ_S)).found
     counts = Counter((record.key, partition) for partition, record in messages)
-    rows = [(shown(key), partition, count) for (key, partition), count in counts.most_common(ROWS)]
+    await console.load_schemas(record._replace(value=None) for _, record in messages)
+    rows = [(shown(console.listed(key)), partition, count) for (key, partition), count in counts.most_common(ROWS)]
     times = [record.timestamp for _, record in messages]
     return page(
         request, "keys.html", topic=topic, rows=rows, count=len(messages), different=len(counts),

@@ -77,8 +77,8 @@ async def message_at(engine: Engine, topic: Topic, partition: int, offset: int) 
 
 async def message(request: Request) -> Response:
     """`/topics/NAME/messages/PARTITION/OFFSET`. With `?to=next` or `previous`, gaps in the log are skipped."""
-    engine, topic = console_of(request).engine, await topic_of(request, Right.READ_TOPIC)
-    partition, offset = place_of(request)
+    console, topic = console_of(request), await topic_of(request, Right.READ_TOPIC)
+    engine, (partition, offset) = console.engine, place_of(request)
     found = await message_at(engine, topic, partition, offset)
     direction = request.query_params.get("to")
     if isinstance(found, str) and direction:
@@ -95,6 +95,9 @@ async def message(request: Request) -> Response:
         message=found,
         headers_max=HEADERS_MAX,
         shown=shown,
+        registry_problem=await console.load_schemas([found.record]),
+        key=console.shown(found.record.key),
+        value=console.shown(found.record.value),
         sent="sent" in request.query_params and from_console(request),
         **values,
     )

@@ -87,9 +87,15 @@ async def _part(console: Console, topic: Topic, query: Query) -> dict[str, Any]:
     counts = {} if query.live else {"read": read, "found": found, "ms": ms}
     full = got.found and found % ROWS == 0
     until = {partition: bound.high_watermark for partition, bound in bounds.items()}
+
+    def preview(data: bytes) -> str:
+        text = console.listed(data) or b""
+        return shown(text).preview_at(wanted.place(text))
+
     return {
         "found": got.found,
-        "preview": lambda data: shown(data).preview_at(wanted.place(data)),
+        "registry_problem": await console.load_schemas(record for _, record in got.found),
+        "preview": preview,
         "next": query.url(topic, at=tuple(positions.values()), **counts) if got.left or query.live else "",
         "continues": query.live or bool(got.left and got.read and not full),
         "new_only": new_only,

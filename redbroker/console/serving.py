@@ -20,6 +20,7 @@ from redbroker.console.checkup import Checkup
 from redbroker.console.context import Console
 from redbroker.console.history import History
 from redbroker.errors import KafkaError
+from redbroker.operations.schema_values import SchemaValues
 
 if TYPE_CHECKING:
     import socket
@@ -134,5 +135,5 @@ async def open_application(settings: Settings, *, may_change: bool, secret: str 
             tasks.start_soon(checkup.run)
             if secret:
                 tasks.start_soon(engine.security.run)
-            yield application(Console(connection, access, history, checkup))
+            yield application(Console(connection, access, history, checkup, SchemaValues(settings)))
             tasks.cancel_scope.cancel()

@@ -50,6 +50,8 @@ class Shown:
     """How some bytes look. `preview` is one short line; `text` is complete up to TEXT_CHARS."""
 
     data: bytes | None
+    format: str = ""
+    """Such as Avro, if `data` is what was decoded with a schema."""
 
     @cached_property
     def kind(self) -> Kind:

@@ -62,11 +62,12 @@ class Avro(Schema):
         if given in BYTES:
             return bytes
         named: dict[str, Any] = {}
-        for text in written.references.values():
-            self._avro.parse_schema(json.loads(text), named)
+        references = [self._avro.parse_schema(json.loads(text), named) for text in written.references.values()]
         theirs = self._avro.parse_schema(given, named)
         ours = None if given == self._given else self._parsed
         read, resolution_error = self._avro.schemaless_reader, self._avro.read.SchemaResolutionError
+        if _is_recursive([theirs, *references]):  # with a record that is nested deeply, the C code ends the process
+            read = library("fastavro._read_py").schemaless_reader
 
         def reader(data: bytes) -> Any:
             try:
@@ -77,3 +78,14 @@ class Avro(Schema):
                 raise ValueError("its bytes do not match its Avro schema") from None
 
         return reader
+
+
+def _is_recursive(schema: Any, around: tuple[str, ...] = ()) -> bool:
+    """Whether a parsed schema has a record that can contain itself. `around`: the records that it is in."""
+    if isinstance(schema, str):
+        return schema in around
+    if isinstance(schema, list):
+        return any(_is_recursive(each, around) for each in schema)
+    if "fields" in schema:
+        return _is_recursive([each["type"] for each in schema["fields"]], (*around, schema["name"]))
+    return _is_recursive([schema[each] for each in ("type", "items", "values") if each in schema], around)

@@ -7,7 +7,7 @@ import functools
 from datetime import UTC
 from typing import Any
 
-from redbroker.schemas.registry import Written, library
+from redbroker.schemas.registry import UnavailableError, Written, library
 from redbroker.schemas.schema import Reader, Schema
 from redbroker.wire.record_set import read_varint
 
@@ -58,11 +58,14 @@ class Protobuf(Schema):
         """The reader returns messages."""
         try:
             file = _file_of(written.text, "written.proto")
+            imported = {name: _file_of(text, name) for name, text in written.references.items()}
         except Exception:
             if self._message is None:
-                raise ValueError("the registry does not return it with format=serialized") from None
+                raise UnavailableError(
+                    "it does not return a Protobuf schema with format=serialized. Fix: pass the class to Protobuf(…)"
+                ) from None
             file = None  # the class is enough
-        pool = _pool_of(file, written.references) if self._message is None else None
+        pool = _pool_of(file, imported) if self._message is None else None
 
         @functools.lru_cache(MESSAGES_MAX)
         def class_at(place: tuple[int, ...]) -> Any:
@@ -130,7 +133,7 @@ def _file_of(text: str, name: str) -> Any:
     return file
 
 
-def _pool_of(file: Any, references: dict[str, str]) -> Any:
+def _pool_of(file: Any, imported: dict[str, Any]) -> Any:
     """The descriptors of a file and of all that it imports."""
     pools = library("google.protobuf.descriptor_pool")
     pool, added = pools.DescriptorPool(), set()
@@ -139,8 +142,7 @@ def _pool_of(file: Any, references: dict[str, str]) -> Any:
         added.add(one.name)
         for name in one.dependency:
             if name not in added:
-                is_known = name.startswith(BUILT_IN)
-                add(_file_of(_text_of(pools.Default().FindFileByName(name)) if is_known else references[name], name))
+                add(imported.get(name) or _file_of(_text_of(pools.Default().FindFileByName(name)), name))
         pool.Add(one)
 
     add(file)

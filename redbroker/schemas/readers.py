@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from redbroker.schemas.registry import Registry, RejectedError, Written
+from redbroker.schemas.registry import Registry, RejectedError, UnavailableError, Written
 from redbroker.schemas.schema import HEAD_BYTES, Reader
 
 __all__ = ["Readers"]
@@ -63,6 +63,8 @@ class Readers:
             return f"is not in the registry {self._registry.name}: {error}"
         try:
             return self._reader_of(written)
+        except UnavailableError as error:
+            raise self._registry.unavailable(str(error)) from None
         except ImportError:
             raise
         except Exception as error:

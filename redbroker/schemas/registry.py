@@ -81,7 +81,7 @@ class Registry:
     async def call(self, work: Callable[[], T]) -> T:
         """Return the result of a function that uses `client`. It runs in a thread that does not delay an exit."""
         if not self._threads.acquire(blocking=False):
-            raise self._unavailable(f"{THREADS_MAX} requests wait for it")
+            raise self.unavailable(f"{THREADS_MAX} requests wait for it")
         result: Future[T] = Future()
         result.set_running_or_notify_cancel()
 
@@ -97,12 +97,12 @@ class Registry:
             threading.Thread(target=run, name="redbroker-schemas", daemon=True).start()
         except RuntimeError as error:
             self._threads.release()
-            raise self._unavailable(str(error)) from None
+            raise self.unavailable(str(error)) from None
         try:
             async with timeout(REQUESTS * self._timeout_s):
                 return await asyncio.wrap_future(result)
         except TimeoutError:
-            raise self._unavailable("its response does not end") from None
+            raise self.unavailable("its response does not end") from None
 
     @contextlib.contextmanager
     def client(self) -> Iterator[Any]:
@@ -123,9 +123,9 @@ class Registry:
             status, code, message = error.http_status_code, error.error_code, str(error.error_message)[:CAUSE_CHARS]
             if isinstance(code, int) and (code // 100 == status == 404 or (status in (409, 422) and code > 0)):
                 raise RejectedError(message.rstrip(".")) from None
-            raise self._unavailable(f"HTTP {status}: {message}") from None
+            raise self.unavailable(f"HTTP {status}: {message}") from None
         except Exception as error:
-            raise self._unavailable(f"{type(error).__name__}: {str(error)[:CAUSE_CHARS]}") from None
+            raise self.unavailable(f"{type(error).__name__}: {str(error)[:CAUSE_CHARS]}") from None
 
     def written(self, id: int) -> Written:
         """Return the schema with an id. It blocks."""
@@ -133,10 +133,14 @@ class Registry:
             schema = client.get_schema(id)
             if schema.schema_type != "PROTOBUF":
                 return _with_references(client, schema, None)
-        with self.client() as client:  # the first one would return the text again, which only protoc can read
-            return _with_references(client, client.get_schema(id, fmt="serialized"), "serialized")
+        try:
+            with self.client() as client:  # the first one would return the text again, which only protoc can read
+                return _with_references(client, client.get_schema(id, fmt="serialized"), "serialized")
+        except (UnavailableError, RejectedError):  # Karapace fails if the file imports another one
+            return Written("PROTOBUF", schema.schema_str, {})
 
-    def _unavailable(self, why: str) -> UnavailableError:
+    def unavailable(self, why: str) -> UnavailableError:
+        """The error that names this registry."""
         return UnavailableError(f"The schema registry {self.name} is unavailable ({why})")
 
 

@@ -25,6 +25,7 @@ from tests.support.servers import Server
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "sdk.md"
 EXAMPLES = [
+    "avro_orders",
     "enrichment", "hello", "job_queue", "replay", "shop_sessions", "sync_script", "typed_service", "web_service",
     "word_count", "worker_pool",
 ]  # fmt: skip

@@ -6,7 +6,7 @@ import base64
 import contextlib
 import json
 import threading
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
@@ -16,6 +16,8 @@ from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.serialization import SerializationContext
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, text_format, timestamp_pb2
 
+from redbroker import RedBroker
+from redbroker.client.app.testing import AppTest
 from redbroker.schemas.registry import mock_client
 
 PASSWORD = "p%40ss/w0rd"
@@ -90,6 +92,7 @@ class HttpRegistry(ThreadingHTTPServer):
     """`url` has the password. `client` reads and writes the schemas directly.
 
     fault      None, "hang", "close", or status and body of each response
+    as_text    Protobuf as in Karapace: the text of the file, and an error for format=serialized
     failed     how many requests have met the fault
     """
 
@@ -99,6 +102,7 @@ class HttpRegistry(ThreadingHTTPServer):
         self.url = self.name.replace("//", f"//ann:{PASSWORD}@")
         self.client, self.requests, self.failed = mock_client(), [], 0
         self.fault: Any = None
+        self.as_text = False
         self.stopped = threading.Event()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
@@ -131,6 +135,9 @@ class Responses(BaseHTTPRequestHandler):
         client = self.server.client
         try:
             match self.path.partition("?")[0].split("/")[1:]:
+                case ["schemas", "ids", id] if self.server.as_text and client.get_schema(int(id)).references:
+                    text = {"schemaType": "PROTOBUF", "schema": "message Order { int64 id = 1; }"}
+                    return (500, b"Internal Server Error") if "serialized" in self.path else (200, text)
                 case ["schemas", "ids", id]:
                     return 200, client.get_schema(int(id)).to_dict()
                 case ["subjects", subject, "versions"]:
@@ -158,3 +165,11 @@ def http_registry() -> Iterator[HttpRegistry]:
             registry.stopped.set()
             registry.shutdown()
             thread.join()
+
+
+@contextlib.asynccontextmanager
+async def orders_with(kind: Any, schema: Any) -> AsyncIterator[tuple[Any, AppTest]]:
+    """The topic `orders` of an app, and its test."""
+    orders = RedBroker().topic("orders", value=kind, value_schema=schema, partitions=1)
+    async with orders.app.test() as t:
+        yield orders, t

@@ -102,7 +102,7 @@ def class_of(kind: Any) -> type | None:
         return dict
     if issubclass(found, BaseModel):
         return getattr(found, "__pydantic_generic_metadata__", {}).get("origin") or found
-    return None if found.__module__.startswith("pydantic") else found
+    return None if str(found.__module__).startswith("pydantic") else found
 
 
 def fields_of(kind: Any) -> Collection[str] | None:

@@ -1,0 +1,136 @@
+"""Shows keys and values that have a schema as JSON, for commands and the console.
+
+If that is not possible, they stay bytes. So nothing here raises, and nothing waits for long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from redbroker.config import Settings
+    from redbroker.schemas.readers import Readers
+    from redbroker.schemas.registry import Written
+    from redbroker.schemas.schema import Reader, Schema
+    from redbroker.wire.records import Record
+
+__all__ = ["Decoded", "SchemaValues"]
+
+PAUSE_S = 30.0
+"""After the registry has failed, no request is sent for this time."""
+UNKNOWN_MAX = 10
+"""Unknown ids at which one `load` ends. Other binary data can begin with a zero, too."""
+NAMES = {"AVRO": "Avro", "PROTOBUF": "Protobuf", "JSON": "JSON Schema"}
+
+
+class Decoded(NamedTuple):
+    """A key or value as JSON. `text` is the same, but a single string has no quotes."""
+
+    format: str
+    json: bytes
+    text: bytes
+
+
+class SchemaValues:
+    """Decodes with the registry of the settings. Without one, it decodes nothing."""
+
+    def __init__(self, settings: Settings, now_s: Callable[[], float] = time.monotonic) -> None:
+        self._problem, self._now_s, self._failed_s = "", now_s, -math.inf
+        self._loading: asyncio.Task[None] | None = None
+        self._readers: Readers | None = None
+        if settings.schema_registry_url is not None:
+            from redbroker.schemas import readers, registry
+
+            found = registry.Registry(settings.schema_registry_url, settings.schema_registry_timeout_ms / 1000)
+            self._name, self._readers = found.name, readers.Readers(found, _reader_of, now_s)
+
+    @property
+    def is_on(self) -> bool:
+        """Whether there is a registry."""
+        return self._readers is not None
+
+    async def load(self, records: Iterable[Record], within_s: float | None = None) -> str:
+        """Request the schemas of some records. Returns a sentence if the registry has not responded, or else "".
+
+        After `within_s`, the requests go on for later calls.
+        """
+        if self._readers is None:
+            return ""
+        missing = Counter(data[:5] for each in records for data in _parts_of(each) if self._readers.is_missing(data))
+        end_s = math.inf if within_s is None else time.monotonic() + within_s
+        while missing and self._now_s() - self._failed_s > PAUSE_S:
+            if is_own := self._loading is None or self._loading.done():
+                self._loading = asyncio.create_task(self._load(self._readers, missing))
+            assert self._loading is not None
+            await asyncio.wait([self._loading], timeout=None if within_s is None else end_s - time.monotonic())
+            if not self._loading.done():
+                return f"The schema registry {self._name} has not responded yet."
+            if is_own:
+                break
+        return self._problem if missing else ""
+
+    def decoded(self, data: bytes | None) -> Decoded | None:
+        """A key or value after `load`; None if it has no schema, or does not match it."""
+        if self._readers is None or not data or data[0]:
+            return None
+        try:
+            found: Decoded = self._readers.read(bytes(data))
+        except Exception:
+            return None
+        return found
+
+    def shown(self, record: Record) -> Record:
+        """The record with the text of its key and value, as far as they can be decoded."""
+        return record._replace(key=self.text(record.key), value=self.text(record.value))
+
+    def text(self, data: bytes | None) -> bytes | None:
+        """The decoded key or value, or else the same bytes."""
+        return data if (found := self.decoded(data)) is None else found.text
+
+    async def _load(self, readers: Readers, missing: Counter[bytes]) -> None:
+        from redbroker.schemas.registry import UnavailableError
+
+        self._problem, unknown = "", 0
+        try:
+            for head, _ in missing.most_common():
+                if unknown < UNKNOWN_MAX and readers.is_missing(head):
+                    unknown += not await readers.load(head)
+        except (UnavailableError, ImportError) as error:
+            self._problem, self._failed_s = f"{error}.", self._now_s()
+
+
+def _parts_of(record: Record) -> list[bytes]:
+    """Key and value, if they may have a schema."""
+    return [bytes(data) for data in (record.key, record.value) if data and not data[0]]
+
+
+def _reader_of(written: Written) -> Reader:
+    import orjson
+    from pydantic_core import to_json
+
+    from redbroker.schemas.avro import Avro
+    from redbroker.schemas.json_schema import JsonSchema
+    from redbroker.schemas.protobuf import Protobuf, plain_of
+    from redbroker.schemas.registry import UnavailableError
+
+    formats: dict[str, Callable[[], Schema]] = {"AVRO": Avro, "PROTOBUF": Protobuf, "JSON": JsonSchema}
+    name = NAMES[written.format]
+    try:
+        read = formats[written.format]()._reader(written)
+    except UnavailableError as error:  # only this schema is not shown
+        raise ValueError(error) from None
+
+    def reader(data: bytes) -> Decoded:
+        if written.format == "JSON":
+            value, text = orjson.loads(data), data
+        else:
+            value = plain_of(read(data)) if written.format == "PROTOBUF" else read(data)
+            text = to_json(value, bytes_mode="base64", inf_nan_mode="strings")
+        return Decoded(name, text, value.encode() if isinstance(value, str) else text)
+
+    return reader

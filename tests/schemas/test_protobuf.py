@@ -1,0 +1,114 @@
+"""Protobuf has the bytes and the subjects of confluent-kafka."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
+
+from redbroker import DeserializationError, Protobuf, RedBroker, SerializationError
+from tests.support.schemas import (
+    BY_TOPIC,
+    VALUES,
+    InvoiceMessage,
+    LineMessage,
+    Order,
+    OrderMessage,
+    http_registry,
+    orders_with,
+)
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+
+@dataclass
+class Invoice:
+    total: dict[str, int] | None
+    at: datetime
+    state: str
+    lines: list[dict[str, str]]
+    tags: dict[str, bytes]
+
+
+PLAIN: Any = {
+    "total": None,
+    "at": datetime(2026, 1, 2, tzinfo=UTC),
+    "state": "PAID",
+    "lines": [{"text": "tea"}],
+    "tags": {"a": b"\xff"},
+}
+CASES = [
+    (OrderMessage(id=1, cents=5), OrderMessage(id=1, cents=5)),
+    (OrderMessage(), OrderMessage()),
+    (Order(1, 0), OrderMessage(id=1)),
+    (LineMessage(text="tea"), LineMessage(text="tea")),
+    (Invoice(**PLAIN), InvoiceMessage(**PLAIN)),
+    (PLAIN, InvoiceMessage(**PLAIN)),
+]
+
+
+@pytest.mark.parametrize(("value", "message"), CASES)
+async def test_both_directions_and_the_state_of_streams(value: Any, message: Any) -> None:
+    async with orders_with(type(value), Protobuf(type(message))) as (orders, t):
+        await orders.register_schemas()
+        _, ours = orders.encode(None, value)
+        assert sorted(t.schema_registry.get_subjects()) == ["money.proto", "orders-value"]
+        assert ProtobufDeserializer(type(message), BY_TOPIC, t.schema_registry)(ours, VALUES) == message
+        theirs = ProtobufSerializer(type(message), t.schema_registry, BY_TOPIC)(message, VALUES)
+        assert ours == theirs
+        await orders.app.send_bytes("orders", theirs)
+        assert await t.sent("orders") == [value]
+        encode, decode = orders.state_serdes[1]
+        assert decode(encode(value)) == value
+
+
+async def test_without_a_class_each_message_of_the_file_is_read() -> None:
+    async with orders_with(dict, Protobuf()) as (orders, t):
+        for each in (InvoiceMessage(**PLAIN), LineMessage(text="tea")):
+            await orders.app.send_bytes("orders", ProtobufSerializer(type(each), t.schema_registry)(each, VALUES))
+        assert await t.sent("orders") == [PLAIN, {"text": "tea"}]
+
+
+async def test_a_registry_that_returns_only_the_text_needs_the_class(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    with http_registry() as registry:
+        registry.as_text, seen = True, []
+        data = ProtobufSerializer(OrderMessage, registry.client, BY_TOPIC)(OrderMessage(id=7), VALUES)
+        app = RedBroker(valkey.url, schema_registry_url=registry.url)
+        for name, schema in (("orders", Protobuf(OrderMessage)), ("others", Protobuf())):
+            app.topic(name, value=Order, value_schema=schema).subscribe(group=name, drain_s=0.05)(seen.append)
+        async with app:
+            for name in app.topics:
+                await app.send_bytes(name, data + b"\x28\x01")  # with a newer field
+            await until(lambda: seen and "Fix: pass the class to Protobuf(…)). Records of others wait" in caplog.text)
+        assert (seen, app.failure) == ([Order(7, 0)], None)
+
+
+@pytest.mark.parametrize(
+    ("rest", "sentence"),
+    [
+        (b"\2\2", "it is the message Invoice, not Order"),
+        (b"\2\x10", "names a message that its Protobuf schema does not have"),
+        (b"", "does not say which Protobuf message"),
+        (b"\xfe\xff\xff\x7f", "does not say which Protobuf message"),
+        (b"\0\xff", "Error parsing message"),
+    ],
+)
+async def test_other_bytes_cannot_be_decoded(rest: bytes, sentence: str) -> None:
+    async with orders_with(OrderMessage, Protobuf(OrderMessage)) as (orders, t):
+        await orders.register_schemas()
+        await orders.app.send_bytes("orders", orders.encode(None, OrderMessage())[1][:5] + rest)
+        with pytest.raises(DeserializationError, match=sentence):
+            await t.sent("orders")
+
+
+async def test_wrong_values_and_classes_are_named() -> None:
+    with pytest.raises(TypeError, match="Fix: pass a class that protoc has generated"):
+        Protobuf(Order)
+    async with orders_with(dict, Protobuf(OrderMessage)) as (orders, _):
+        with pytest.raises(SerializationError, match='has no "note" field'):
+            await orders.send({"id": 1, "note": ""})
