@@ -28,7 +28,8 @@ LOWEST := $(addprefix tests/, \
 	client/test_config.py client/test_serializers.py client/app/test_metrics.py client/app/test_testing.py \
 	client/app/queues/test_local_times.py console/test_app.py console/test_process.py console/test_proxy.py \
 	engine/redis/test_credentials.py engine/redis/test_embedded.py engine/redis/test_exposure.py \
-	engine/redis/test_storage.py engine/tier/test_bucket.py operations/mirror/test_mirror.py)
+	engine/redis/test_storage.py engine/tier/test_bucket.py operations/mirror/test_mirror.py \
+	operations/test_schema_values.py schemas)
 
 lowest: .venv/.lowest ## run a part of the tests with the lowest version of each dependency; ARGS=tests: all of them
 	@.venv/lowest/bin/python -m pytest -n 4 --dist worksteal $(or $(ARGS),$(LOWEST))

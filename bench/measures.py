@@ -274,6 +274,9 @@ MEASURES: dict[str, Measure] = {
         Measure("logins", "new connections with TLS and SCRAM-SHA-512", "logins/s"),
         Measure("handshakes_begin", "produce p99 while 5,000 TLS handshakes begin in 6 s / before", "×", 2),
         Measure("handshakes_open", "produce p99 while 5,000 TLS handshakes are unfinished / before", "×", 2, at_most=2),
+        Measure("avro_send", "app: send orders as Avro, one process", "records/s"),
+        Measure("avro_handle", "app: handle them one by one", "records/s"),
+        Measure("avro_to_json", "records/s with Avro / with JSON, the lower of both", "×", 2, at_least=0.5),
         Measure(
             "jobs",
             "job queue: one process, 32 jobs at once, acknowledged one by one",

@@ -16,6 +16,7 @@ from bench.kafka import KAFKA
 from bench.libraries import application_of
 from bench.queues import QUEUES
 from bench.runs import Sample, Samples, Sizes, Workload, run_client
+from bench.schemas import AVRO
 from bench.secure import MANY_ACLS, PLAINTEXT, SECURE, TLS, TOPICS, guarded
 from bench.servers import resident_megabytes
 from bench.tiering import TIERING
@@ -510,6 +511,7 @@ WORKLOADS = (
         once=True,
     ),
     Workload(logins, ("logins", "handshakes_begin", "handshakes_open"), ("valkey",), once=True),
+    AVRO,
     TIERING,
     *QUEUES,
     *HANDLERS,

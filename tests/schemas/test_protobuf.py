@@ -23,6 +23,8 @@ from tests.support.schemas import (
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+CONFIG = {**BY_TOPIC, "use.deprecated.format": False}
+
 
 @dataclass
 class Invoice:
@@ -56,8 +58,8 @@ async def test_both_directions_and_the_state_of_streams(value: Any, message: Any
         await orders.register_schemas()
         _, ours = orders.encode(None, value)
         assert sorted(t.schema_registry.get_subjects()) == ["money.proto", "orders-value"]
-        assert ProtobufDeserializer(type(message), BY_TOPIC, t.schema_registry)(ours, VALUES) == message
-        theirs = ProtobufSerializer(type(message), t.schema_registry, BY_TOPIC)(message, VALUES)
+        assert ProtobufDeserializer(type(message), CONFIG, t.schema_registry)(ours, VALUES) == message
+        theirs = ProtobufSerializer(type(message), t.schema_registry, CONFIG)(message, VALUES)
         assert ours == theirs
         await orders.app.send_bytes("orders", theirs)
         assert await t.sent("orders") == [value]
@@ -68,7 +70,9 @@ async def test_both_directions_and_the_state_of_streams(value: Any, message: Any
 async def test_without_a_class_each_message_of_the_file_is_read() -> None:
     async with orders_with(dict, Protobuf()) as (orders, t):
         for each in (InvoiceMessage(**PLAIN), LineMessage(text="tea")):
-            await orders.app.send_bytes("orders", ProtobufSerializer(type(each), t.schema_registry)(each, VALUES))
+            await orders.app.send_bytes(
+                "orders", ProtobufSerializer(type(each), t.schema_registry, CONFIG)(each, VALUES)
+            )
         assert await t.sent("orders") == [PLAIN, {"text": "tea"}]
 
 
@@ -77,7 +81,7 @@ async def test_a_registry_that_returns_only_the_text_needs_the_class(
 ) -> None:
     with http_registry() as registry:
         registry.as_text, seen = True, []
-        data = ProtobufSerializer(OrderMessage, registry.client, BY_TOPIC)(OrderMessage(id=7), VALUES)
+        data = ProtobufSerializer(OrderMessage, registry.client, CONFIG)(OrderMessage(id=7), VALUES)
         app = RedBroker(valkey.url, schema_registry_url=registry.url)
         for name, schema in (("orders", Protobuf(OrderMessage)), ("others", Protobuf())):
             app.topic(name, value=Order, value_schema=schema).subscribe(group=name, drain_s=0.05)(seen.append)

@@ -166,6 +166,30 @@ async def test_records_wait_while_the_registry_fails(
     assert "w0rd" not in caplog.text
 
 
+async def test_a_batch_waits_for_its_schemas_and_leaves_out_what_cannot_be_decoded(
+    valkey: Server, registry: HttpRegistry
+) -> None:
+    app, batches = app_of(valkey, registry), []
+    orders = app.topic("orders", value=Order, value_schema=Avro(ORDER), partitions=1)
+    app.topic("dead")
+    dead, unknown = collect(app, "dead"), b"\0\0\0\3\xe7\2"
+
+    @orders.subscribe(group="bulk", batch=3, batch_wait="1m", dlq="dead")
+    async def insert(some: list[Order]) -> None:
+        batches.append(some)
+
+    old = avro_bytes(registry.client, {"id": 1, "cents": 5})
+    new = avro_bytes(registry.client, {"id": 2, "note": "", "cents": 6}, record(id="long", note="string", cents="int"))
+    registry.fault = "close"
+    async with app:
+        for data in (old, unknown, new):
+            await app.send_bytes("orders", data)
+        await until(lambda: registry.failed >= 2)
+        registry.fault = None
+        await until(lambda: batches and dead)
+    assert (batches, dead) == ([[Order(1, 5), Order(2, 6)]], [unknown])
+
+
 async def test_the_event_loop_runs_and_the_app_stops_while_the_registry_hangs(
     valkey: Server, registry: HttpRegistry
 ) -> None:
