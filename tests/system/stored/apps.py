@@ -145,6 +145,40 @@ async def finish_jobs(storage: str) -> dict[str, Any]:
         }  # fmt: skip
 
 
+def calls(storage: str) -> tuple[RedBroker, Any]:
+    """A queue with a function."""
+    app = RedBroker(storage)
+
+    @app.queue("calls").function(result=True)
+    async def later(day: datetime, days: int = 1) -> datetime:
+        return day + timedelta(days)
+
+    return app, later
+
+
+async def leave_calls(storage: str) -> None:
+    """Send jobs that no worker gets. The state of a job expires, so only that of the delayed one is compared."""
+    app, later = calls(storage)
+    async with app.sending():
+        await later.options(unique="waiting").send(IN_2100, days=2)
+        await later.options(unique="delayed", at=IN_2100).send(IN_2100)
+
+
+async def finish_calls(storage: str) -> list[Any] | None:
+    """Run one, and cancel the other by its id. None if the version had no functions."""
+    async with Admin(storage) as admin:
+        if "calls" not in await admin.list_topics():
+            return None
+    app, later = calls(storage)
+    async with app.sending():
+        waiting, delayed = [(await later.options(unique=each).send(IN_2100)).id for each in ("waiting", "delayed")]
+    async with app:
+        status: Any = await app.job(delayed).status()
+        await until(app.working[0].is_settled)
+        result = await app.job(waiting).result(WAIT_S)
+        return [str(result), status.state, status.queue, status.function, await app.job(delayed).cancel()]
+
+
 # --- streams --------------------------------------------------------------------------------------------------------
 
 
@@ -264,6 +298,8 @@ async def begin(storage: str) -> None:
         await leave_outputs(storage)
         await run("tests.system.stored.apps", storage)  # it kills itself
         await leave_jobs(storage)
+    if hasattr(RedBroker, "job"):
+        await leave_calls(storage)
     await handle(storage, range(6), set(range(6)))
 
 
@@ -276,7 +312,8 @@ async def finish(storage: str, *, has_all: bool) -> dict[str, Any]:
         return await handle(storage, range(6, 9), {0, 3, 6, 7, 8} if has_all else {3, 6, 7, 8})
 
     others = [finish_jobs(storage), process(storage, 120), finish_outputs(storage)] if has_all else []
-    return dict(zip(("handled", "jobs", "state"), await asyncio.gather(finish_bills(), *others), strict=False))
+    finished = await asyncio.gather(finish_bills(), finish_calls(storage), *others)
+    return dict(zip(("handled", "calls", "jobs", "state"), finished, strict=False))
 
 
 if __name__ == "__main__":
