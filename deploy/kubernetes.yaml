@@ -4,7 +4,7 @@
 # The console is http://localhost:9644 after `kubectl port-forward redbroker-0 9644`.
 #
 # Build the image with its own tag, and load it onto the nodes or push it to your registry:
-#   docker build -t redbroker:0.3.0 -f workers/Dockerfile .
+#   docker build -t redbroker:0.4.0 -f workers/Dockerfile .
 apiVersion: v1
 kind: Service
 metadata: {name: redbroker, labels: {app: redbroker}}
@@ -54,7 +54,7 @@ spec:
           labelSelector: {matchLabels: {app: redbroker}}
       containers:
         - name: worker
-          image: redbroker:0.3.0  # with `latest`, Kubernetes ignores an image that was loaded onto the node
+          image: redbroker:0.4.0  # with `latest`, Kubernetes ignores an image that was loaded onto the node
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
