@@ -7,6 +7,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any
 
+from redbroker.schemas.avro_empty_items import check_empty_items, has_empty_items
 from redbroker.schemas.registry import Written, library
 from redbroker.schemas.schema import Reader, Schema, json_text
 
@@ -36,8 +37,11 @@ class Avro(Schema):
         super().__init__(text, subject, register)
         self._avro, self._validation = library("fastavro"), library("fastavro.validation")
         self._given = None if text is None else json.loads(text)
+        named: dict[str, Any] = {}
         try:
-            self._parsed = None if text is None else self._avro.parse_schema(self._given)
+            self._parsed = None if text is None else self._avro.parse_schema(self._given, named)
+            if text is not None and ('"logicalType"' in text or has_empty_items(self._parsed, named)):
+                self._read_back = self._reader(Written(self._format, text, {}))
         except Exception as error:
             raise ValueError(f"The Avro schema is wrong: {type(error).__name__}: {error}. Fix: correct it.") from None
 
@@ -68,9 +72,12 @@ class Avro(Schema):
         read, resolution_error = self._avro.schemaless_reader, self._avro.read.SchemaResolutionError
         if _is_recursive([theirs, *references]):  # with a record that is nested deeply, the C code ends the process
             read = library("fastavro._read_py").schemaless_reader
+        needs_check = has_empty_items([theirs, *references], named)
 
         def reader(data: bytes) -> Any:
             try:
+                if needs_check:
+                    check_empty_items(data, theirs, named)
                 return read(BytesIO(data), theirs, ours)
             except resolution_error as error:
                 raise ValueError(f"its schema is incompatible with that of the app: {error}") from None

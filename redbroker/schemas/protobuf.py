@@ -32,6 +32,8 @@ class Protobuf(Schema):
         if message is not None and not is_message(message):
             raise TypeError(f"{message!r} is no Protobuf message. Fix: pass a class that protoc has generated.")
         self._message = message
+        if message is not None:
+            self._read_back = self._message.FromString
         super().__init__(None if message is None else _text_of(self._message.DESCRIPTOR.file), subject, register)
 
     def _head(self, client: Any, subject: str) -> bytes:

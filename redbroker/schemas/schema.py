@@ -23,6 +23,8 @@ class Schema(ABC):
 
     _format: ClassVar[str]
     """Its name in the registry."""
+    _read_back: Reader | None = None
+    """Decodes what `_write` returns, if consumers can get something else than was written: a datetime for a number."""
 
     def __init__(self, text: str | None, subject: str | None, register: bool) -> None:
         if subject is not None and not (isinstance(subject, str) and subject):

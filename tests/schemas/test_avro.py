@@ -19,7 +19,7 @@ from confluent_kafka.schema_registry import Schema, SchemaReference
 from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from pydantic import BaseModel, ConfigDict, Field
 
-from redbroker import Avro, RedBroker, SerializationError
+from redbroker import Avro, DeserializationError, RedBroker, SerializationError
 from tests.support.schemas import BY_TOPIC, ORDER, VALUES, Order, avro_bytes, orders_with, record
 
 
@@ -144,6 +144,64 @@ async def test_a_record_that_is_nested_too_deeply_does_not_end_the_process() -> 
         await orders.app.send_bytes("orders", b"\0\0\0\0\1" + b"\2" * 500_000 + b"\0")
         with pytest.raises(Exception, match="cannot be decoded"):
             await t.sent("orders")
+
+
+def array(items: Any) -> dict[str, Any]:
+    return {"type": "array", "items": items}
+
+
+MILLION = b"\x80\x89\x7a"
+EMPTY = record("Empty", nothing="null")
+
+
+@pytest.mark.parametrize(
+    ("schema", "data"),
+    [
+        (record(a=array("null")), MILLION + b"\0"),
+        (record(a=array({"type": "null"})), b"\xff\x88\x7a\0\0"),  # a negative count, and the size of the block
+        (record(a=array({"type": "fixed", "name": "Zero", "size": 0})), MILLION + b"\0"),
+        (record(a=EMPTY, b=["null", {"type": "map", "values": array("Empty")}]), b"\2\2\2k" + MILLION + b"\0\0"),
+        (record(a=array(array(record("Empty")))), b"\4" + b"\xe0\x5d\0" * 2 + b"\0"),  # twice 6,000
+    ],
+)
+@pytest.mark.parametrize("own", [None, record()])
+async def test_a_few_bytes_cannot_claim_endless_items(schema: Any, data: bytes, own: Any) -> None:
+    async with orders_with(dict, Avro(own)) as (orders, t):
+        id = t.schema_registry.register_schema("other", Schema(json.dumps(schema), "AVRO"))
+        await orders.app.send_bytes("orders", b"\0" + id.to_bytes(4) + data)
+        with pytest.raises(DeserializationError, match="more than 10,000 nulls or empty records"):
+            await t.sent("orders")
+
+
+async def test_empty_items_up_to_the_limit_are_sent_and_read() -> None:
+    schema = record("All", rich=RICH, a="float", b="double", c="boolean", d="Order", nulls=array("null"))
+    value = {"rich": RICH_PLAIN, "a": 1.5, "b": 2.5, "c": True, "d": PLAIN, "nulls": [None] * 10_000}
+    async with orders_with(dict, Avro(schema)) as (orders, t):
+        await orders.send(value)
+        with pytest.raises(SerializationError, match="more than 10,000 nulls"):
+            await orders.send({**value, "nulls": [None] * 10_001})
+        assert await t.sent("orders") == [value]
+
+
+@dataclass
+class Number:
+    field: int
+
+
+@pytest.mark.parametrize(
+    ("kind", "logical", "value"),
+    [
+        ("long", "timestamp-millis", Number(1_766_710_000_000)),
+        ("long", "timestamp-millis", {"field": 1_766_710_000_000_000}),
+        ("int", "date", {"field": 20261226}),
+        ("string", "uuid", {"field": "secret"}),
+    ],
+)
+async def test_a_logical_type_that_consumers_would_not_decode_is_not_sent(kind: str, logical: str, value: Any) -> None:
+    async with orders_with(type(value), Avro(record(field={"type": kind, "logicalType": logical}))) as (orders, _):
+        with pytest.raises(SerializationError, match=r"consumers would not decode it: .* Fix: ") as caught:
+            await orders.send(value)
+        assert "secret" not in str(caught.value)
 
 
 def test_a_schema_is_checked_when_it_is_declared(tmp_path: Path) -> None:

@@ -116,3 +116,15 @@ async def test_wrong_values_and_classes_are_named() -> None:
     async with orders_with(dict, Protobuf(OrderMessage)) as (orders, _):
         with pytest.raises(SerializationError, match='has no "note" field'):
             await orders.send({"id": 1, "note": ""})
+
+
+@dataclass
+class Numbered:
+    state: int
+
+
+@pytest.mark.parametrize("value", [Numbered(1), {"at": {"seconds": 2**50}}])
+async def test_a_value_that_consumers_would_not_decode_is_not_sent(value: Any) -> None:
+    async with orders_with(type(value), Protobuf(InvoiceMessage)) as (orders, _):
+        with pytest.raises(SerializationError, match=r"consumers would not decode it: .* Fix: "):
+            await orders.send(value)

@@ -39,6 +39,10 @@ LOG_S = 30.0
 """Time between two warnings while the registry is unavailable."""
 REJECTED_S = 5.0
 """After this time, a schema that the registry has rejected is offered again."""
+READ_AS = (
+    "send and declare what the schema is read as: datetime for a timestamp, date for a date, UUID for a uuid, and the"
+    " name for an enum"
+)
 
 
 class TopicSchema:
@@ -56,6 +60,7 @@ class TopicSchema:
         self._topic, self.part, self._schema = topic, part, schema
         self._subject = schema._subject or f"{topic}-{part}"
         self._plain, self._typed, self.stored = _conversions(part, kind, schema)
+        self._read_back = None if is_message(kind) else schema._read_back
         self.serde = SchemaSerde(self._encode, self._decode)
         self.serde.schema = self
         self._head: bytes | None = None
@@ -142,7 +147,13 @@ class TopicSchema:
             raise ValueError(f"{type(self._schema).__name__}() without a schema only reads. Fix: pass the schema")
         if self._head is None:
             raise ValueError("its schema has no id yet. Fix: start the app, and await topic.register_schemas()")
-        return self._head + self._schema._write(self._plain(value))
+        data = self._schema._write(self._plain(value))
+        if self._read_back is not None:
+            try:
+                self._typed(self._read_back(data))
+            except Exception as error:
+                raise ValueError(f"consumers would not decode it: {reason(error)}. Fix: {READ_AS}") from None
+        return self._head + data
 
     def _decode(self, data: bytes | None) -> Any:
         if data is None:

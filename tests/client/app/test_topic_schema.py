@@ -380,3 +380,20 @@ for each in (Avro, Protobuf, JsonSchema):
 def test_only_schemas_need_the_extra_and_name_it() -> None:
     done = subprocess.run([sys.executable, "-c", WITHOUT_THE_EXTRA], capture_output=True, text=True, check=False)
     assert done.stdout.count("Fix: pip install 'redbroker[schemas]'") == 3, done.stderr
+
+
+async def test_a_job_in_its_own_process_sends(valkey: Server) -> None:
+    with http_registry() as registry:
+        app = RedBroker(valkey.url, schema_registry_url=registry.url)
+        orders = app.topic("orders", value=Order, value_schema=Avro(ORDER), partitions=1)
+        received: list[Order] = []
+        orders.subscribe(group="billing")(received.append)
+
+        @app.queue("imports").function(own_process=True)
+        def load(id: int) -> None:
+            orders.blocking.send(Order(id, 5))
+
+        async with app:
+            await load.send(1)
+            await until(lambda: received)
+        assert received == [Order(1, 5)]
