@@ -24,10 +24,10 @@ from redbroker.client.app.handlers import Handler
 from redbroker.client.app.log_fields import LogFields, of_record
 from redbroker.client.app.outbox import Outbox
 from redbroker.client.app.retries import History, headers_after, history_of, origin_of
-from redbroker.client.app.subscription import Subscription
+from redbroker.client.app.subscription import DeclaredTopic, Subscription
 from redbroker.client.clock import Clock
 from redbroker.client.consumer.consumer import Consumer
-from redbroker.client.errors import BrokenBatchError
+from redbroker.client.errors import BrokenBatchError, DeserializationError
 from redbroker.client.tracing import processing, record_error
 from redbroker.client.types import ConsumerRecord, Sent
 from redbroker.types import TopicPartition, record_name
@@ -148,7 +148,7 @@ class RecordProcessor:
         if record.topic != topic.name and self.is_of_another_group(history_of(record)):
             return None
         try:
-            return topic.decode(record)
+            return _decoded(topic, record)
         except Exception as error:
             await self._undecodable(record, error)
             record_error(span, error)
@@ -227,3 +227,14 @@ class RecordProcessor:
         """The name of a record in log lines. In a retry topic, it is still that of the original record."""
         original = self._earlier_attempts(record)
         return record_name(original.topic, original.partition, original.offset)
+
+
+def _decoded(topic: DeclaredTopic, record: ConsumerRecord) -> ConsumerRecord:
+    """`topic.decode`. As in a handler, `sys.exit()` or a `CancelledError` in a deserializer fails only the record."""
+    try:
+        return topic.decode(record)
+    except (Exception, KeyboardInterrupt):
+        raise
+    except BaseException as error:
+        name = record_name(record.topic, record.partition, record.offset)
+        raise DeserializationError(f"A deserializer raised {error!r}, so {name} cannot be decoded.", record) from error

@@ -39,6 +39,8 @@ LOG_S = 30.0
 """Time between two warnings while the registry is unavailable."""
 REJECTED_S = 5.0
 """After this time, a schema that the registry has rejected is offered again."""
+PAUSED: dict[asyncio.Timeout, tuple[float, int]] = {}
+"""By time limit of a handler: the time that is left, and how many of its sends wait for a registry."""
 READ_AS = (
     "send and declare what the schema is read as: datetime for a timestamp, date for a date, UUID for a uuid, and the"
     " name for an enum"
@@ -204,14 +206,19 @@ def _without_time_limit() -> Iterator[bool]:
     """The time in the block does not count for the `timeout_s` of the handler that runs. Yields whether one runs."""
     call, loop = CURRENT.get(), asyncio.get_running_loop()
     limit = None if call is None else call.limit
-    if limit is None or limit.expired() or (end_s := limit.when()) is None:
+    if limit is None or (limit not in PAUSED and (limit.expired() or limit.when() is None)):
         yield call is not None
         return
-    left_s = end_s - loop.time()
+    left_s, waiting = PAUSED.get(limit) or ((limit.when() or 0) - loop.time(), 0)
+    PAUSED[limit] = left_s, waiting + 1
     with contextlib.suppress(RuntimeError):  # the handler has ended, and a task that it has started sends
         limit.reschedule(None)
     try:
         yield True
     finally:
-        with contextlib.suppress(RuntimeError):
-            limit.reschedule(loop.time() + left_s)
+        _, waiting = PAUSED.pop(limit)
+        if waiting > 1:
+            PAUSED[limit] = left_s, waiting - 1
+        else:
+            with contextlib.suppress(RuntimeError):
+                limit.reschedule(loop.time() + left_s)

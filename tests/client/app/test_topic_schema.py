@@ -249,6 +249,42 @@ async def test_the_time_limit_applies_again_after_the_wait(valkey: Server, regis
         await until(lambda: isinstance(app.failure, TimeoutError))
 
 
+async def test_the_time_limit_waits_for_the_last_of_several_sends(valkey: Server, registry: HttpRegistry) -> None:
+    app = app_of(valkey, registry)
+    orders = app.topic("orders", value=Order, value_schema=Avro(ORDER))
+
+    @app.topic("ids", value=int).subscribe(group="a", timeout_s=0.5)
+    async def send_twice(id: int) -> None:
+        first, second = (asyncio.create_task(orders.send(Order(id, cents))) for cents in (4, 5))
+        await asyncio.sleep(0.05)
+        first.cancel()
+        await second
+
+    seen, registry.fault = collect(app, "orders"), "hang"
+    async with app:
+        await app.send("ids", 1)
+        await until(lambda: registry.failed >= 4 or app.failure)
+        registry.fault = None
+        await until(lambda: seen or app.failure)
+    assert seen == [Order(1, 5)]
+    assert not topic_schema.PAUSED
+
+
+@pytest.mark.parametrize("error", [SystemExit(1), asyncio.CancelledError()])
+async def test_a_deserializer_that_exits_fails_only_its_record(error: BaseException) -> None:
+    def read(data: bytes) -> int:
+        if data == b"1":
+            raise error
+        return int(data)
+
+    app, seen = RedBroker(), []
+    app.topic("ids", value=int, value_deserializer=read, partitions=1).subscribe(group="a", dlq="dead")(seen.append)
+    async with app.test() as t:
+        for id in range(3):
+            await t.send("ids", id)
+        assert (seen, len(await t.sent("dead"))) == ([0, 2], 1)
+
+
 async def test_other_sends_fail_with_the_reason(
     valkey: Server, registry: HttpRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
