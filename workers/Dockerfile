@@ -16,7 +16,7 @@ RUN apt-get update \
 COPY pyproject.toml ./
 RUN python -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
         more = project['optional-dependencies']; \
-        print(*project['dependencies'], *more['tier'], *more['mirror'], sep='\n')" >requirements.txt \
+        print(*project['dependencies'], *more['tier'], *more['mirror'], *more['schemas'], sep='\n')" >requirements.txt \
     && /opt/redbroker/bin/pip install --no-cache-dir -r requirements.txt
 COPY hatch_build.py README.md LICENSE ./
 COPY redbroker redbroker

@@ -90,7 +90,7 @@ async def test_the_example_of_a_class_uses_all_its_methods_and_runs(valkey: Serv
     names: dict[str, Any] = {name: getattr(redbroker, name) for name in redbroker.HOMES}
     names |= {"CollectorRegistry": CollectorRegistry, "__name__": "docstring"}
     example = "\n".join(re.findall(r"^ {4}(.*)$|^$", inspect.getdoc(shown) or "", re.M))
-    methods = [name for name, made in vars(shown).items() if inspect.isfunction(made) and not name.startswith("_")]
+    methods = [name for name, _ in inspect.getmembers(shown, inspect.isfunction) if not name.startswith("_")]
     left_out = {"run", "close", *INTERNAL.get(shown.__name__, "").split()}
     assert not [name for name in methods if f"{name}(" not in example and name not in left_out]
     async with redbroker.Producer(valkey.url, num_partitions=2) as producer:

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ["close_broken_connections", "forget_connections", "with_connections"]
+__all__ = ["close_broken_connections", "forget_connections", "uses_django", "with_connections"]
 
 
 def with_connections(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -25,6 +25,11 @@ def with_connections(function: Callable[..., Any], *args: Any, **kwargs: Any) ->
         raise
     _close_old()
     return result
+
+
+def uses_django() -> bool:
+    """Whether this process has imported Django's databases."""
+    return "django.db" in sys.modules
 
 
 async def close_broken_connections() -> None:

@@ -90,10 +90,10 @@ class HandlerCall:
     def discard(self) -> None:
         """The handler has ended. If it has failed, its sends without `await` do not begin."""
         self._returned = True
-        for each in list(self._new.values()):
+        while self._new:
+            _, each = self._new.popitem()
             if inspect.getcoroutinestate(each) == inspect.CORO_CREATED:
                 each.close()
-        self._new.clear()
 
 
 CURRENT: ContextVar[HandlerCall | None] = ContextVar("redbroker_handler_call", default=None)

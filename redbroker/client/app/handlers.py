@@ -22,7 +22,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, get_args
 
 from redbroker.client.app.context import Context
-from redbroker.client.app.django_connections import close_broken_connections, with_connections
+from redbroker.client.app.django_connections import close_broken_connections, uses_django, with_connections
 from redbroker.client.app.handler_call import CURRENT, HandlerCall
 from redbroker.client.app.hooks import Hook, around, around_plain
 from redbroker.client.app.threads import Threads
@@ -82,6 +82,7 @@ class Handler:
         self._bind = self._by_signature if signature is None else signature.bind
         self._loop_hooks = [each for each in hooks if self._async or each.is_async]
         self._plain_hooks = [each for each in hooks if each not in self._loop_hooks]
+        self._is_bare = not (timeout_s or self._loop_hooks)  # then a call needs no context managers
         self._threads = threads or Threads()
 
     def close(self) -> None:
@@ -103,18 +104,18 @@ class Handler:
         call = HandlerCall(results)
         token = CURRENT.set(call)
         try:
+            if self._is_bare:
+                result = await self._call(value, context)
+                await call.finish()
+                return result
             limited = self._clock.timeout(self._timeout_s) if self._timeout_s else contextlib.nullcontext()
-            async with limited as limit:
-                call.limit = limit
-                if self._loop_hooks:
-                    async with around(self._loop_hooks, context):
-                        result = await self._call(value, context)
-                else:
+            async with limited as call.limit:
+                async with around(self._loop_hooks, context) if self._loop_hooks else contextlib.nullcontext():
                     result = await self._call(value, context)
                 await call.finish()
                 return result
         except TimeoutError as error:
-            if limit and limit.expired():
+            if call.limit and call.limit.expired():
                 late = TimeoutError(f"{self.name} took longer than timeout_s ({self._timeout_s}).")
                 cancelled = error.__context__  # its traceback shows where the function was
                 raise late.with_traceback(None if cancelled is None else cancelled.__traceback__) from None
@@ -150,7 +151,8 @@ class Handler:
     async def _call(self, value: Any, context: Any) -> Any:
         args, kwargs = self._bind(value, context)
         if self._async:
-            await close_broken_connections()
+            if uses_django():
+                await close_broken_connections()
             return await self._function(*args, **kwargs)
         result = await self._threads.run(with_connections, self._call_plain, args, kwargs, context)
         return await result if inspect.isawaitable(result) else result  # an async function in a wrapper that is not

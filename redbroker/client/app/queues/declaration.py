@@ -90,8 +90,10 @@ class FunctionDeclaration:
         """
         queue = self._queue
         queue.options.level(priority)
+        options: dict[str, Any] = {} if priority == "normal" else {"priority": priority}
         if result:
             result_keep_ms(result)
+            options["result"] = result
 
         def declare(function: Callable[..., Any]) -> JobFunction[..., Any, Any]:
             if not callable(function):
@@ -105,6 +107,6 @@ class FunctionDeclaration:
             self._add(own, Target(function, retries, timeout_s, signature, own_process))
             if every is not None:
                 queue.every(every, scheduled, unique=own, tz=tz, priority=priority)
-            return JobFunction(queue, function, own, signature, {"priority": priority, "result": result})
+            return JobFunction(queue, function, own, signature, options)
 
         return declare if function is None else declare(function)
