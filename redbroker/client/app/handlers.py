@@ -110,15 +110,12 @@ class Handler:
                 return result
             limited = self._clock.timeout(self._timeout_s) if self._timeout_s else contextlib.nullcontext()
             async with limited as call.limit:
-                async with around(self._loop_hooks, context) if self._loop_hooks else contextlib.nullcontext():
-                    result = await self._call(value, context)
+                result = await (self._call_in_hooks if self._loop_hooks else self._call)(value, context)
                 await call.finish()
                 return result
         except TimeoutError as error:
             if call.limit and call.limit.expired():
-                late = TimeoutError(f"{self.name} took longer than timeout_s ({self._timeout_s}).")
-                cancelled = error.__context__  # its traceback shows where the function was
-                raise late.with_traceback(None if cancelled is None else cancelled.__traceback__) from None
+                raise self._too_late(error.__context__) from None
             raise
         except (Exception, KeyboardInterrupt):
             raise
@@ -156,6 +153,22 @@ class Handler:
             return await self._function(*args, **kwargs)
         result = await self._threads.run(with_connections, self._call_plain, args, kwargs, context)
         return await result if inspect.isawaitable(result) else result  # an async function in a wrapper that is not
+
+    async def _call_in_hooks(self, value: Any, context: Any) -> Any:
+        """Hooks see the end of the time limit as the error that it is for the job."""
+        async with around(self._loop_hooks, context):
+            try:
+                return await self._call(value, context)
+            except asyncio.CancelledError as error:
+                call, task = CURRENT.get(), asyncio.current_task()
+                if call and call.limit and call.limit.expired() and task and task.cancelling() == 1:
+                    raise self._too_late(error) from None
+                raise
+
+    def _too_late(self, cancelled: BaseException | None) -> TimeoutError:
+        """The error after `timeout_s`. The traceback of the cancellation shows where the function was."""
+        late = TimeoutError(f"{self.name} took longer than timeout_s ({self._timeout_s}).")
+        return late.with_traceback(None if cancelled is None else cancelled.__traceback__)
 
     def _call_plain(self, args: list[Any], kwargs: dict[str, Any], context: Any) -> Any:
         if not self._plain_hooks:

@@ -218,7 +218,12 @@ class AppTest:
         for topic, number in partitions:
             delayed = await self.engine.delayed.next(topic, number, ALL_JOBS)
             values += [record.value for each in delayed for record in iter_records(each.batch)]
-        return [function.signature.decode(each) for each in values if function_of(each) == function.name]
+        found = []
+        for value in values:
+            with contextlib.suppress(ValueError):  # a test may send what is no job
+                if function_of(value) == function.name:
+                    found.append(function.signature.decode(value))
+        return found
 
     async def settle(self) -> None:
         """Wait until every record that is due is done. Raises what stopped the app, or TimeoutError after 10 s."""

@@ -137,3 +137,24 @@ async def test_wrong_hooks_name_the_fix() -> None:
     async with app.test():
         with pytest.raises(RuntimeError, match="cannot add a hook"):
             app.around_job(needs)
+
+
+async def test_a_hook_sees_the_time_limit_as_an_error() -> None:
+    app, seen, done = RedBroker(), list[str](), threading.Event()
+
+    @app.around_job
+    async def alert():
+        try:
+            yield
+        except Exception as error:
+            await asyncio.sleep(0)
+            seen.append(repr(error))
+
+    work = app.queue("work", retry=Retry(attempts=1))
+    function = work.function(name="f", timeout_s=5)(lambda: done.wait(30))
+    async with app.test() as t:
+        await function.send()
+        await t.advance(5)
+        done.set()
+        assert seen == [repr(error) for _, error in t.failures]
+        assert "took longer than timeout_s (5)" in seen[0]

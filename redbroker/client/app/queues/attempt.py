@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, TypeVar
 
 from redbroker.background import Tasks
 from redbroker.client.app.queues.awaited_job import cancelled
@@ -25,10 +25,13 @@ if TYPE_CHECKING:
 
 __all__ = ["Attempt"]
 
+T = TypeVar("T")
+
 WATCH_S = 0.1
 """A job that runs for longer waits for its cancellation, which needs a subscription in Redis."""
 PROGRESS_S = 0.1
 """Pause after progress was stored. Of the reports meanwhile, the last one is stored next."""
+RETURN_S = 1.0
 ERROR_CHARACTERS = 1_000
 
 
@@ -52,9 +55,8 @@ class Attempt:
         )  # fmt: skip
         return await repeated(begin)
 
-    @contextlib.contextmanager
-    def running(self, attempts: set[Attempt], *, can_stop: bool) -> Iterator[None]:
-        """The function runs in this block, and this is one of `attempts`.
+    async def run(self, call: Awaitable[T], attempts: set[Attempt], *, can_stop: bool) -> T:
+        """Await the call of the function. Meanwhile, this is one of `attempts`.
 
         `can_stop`: if the job is cancelled, so is the current task.
         """
@@ -63,12 +65,17 @@ class Attempt:
         self._is_running = True
         attempts.add(self)
         try:
-            yield
+            return await call
         finally:
             self._is_running = False
             attempts.discard(self)
             timer.cancel()
             self._tasks.cancel()
+
+    async def returned(self) -> None:
+        """The app stops, and leaves the job to another process. If this call fails, the state ends with the lock."""
+        with contextlib.suppress(KafkaError):
+            await repeated(lambda: self._results.note(self._id, lock_ms=0), RETURN_S)
 
     def report(self, progress: bytes) -> None:
         """Store progress soon. Any thread can call this."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack
 
 from redbroker.client.app.handler_call import returns_coroutine
 from redbroker.client.app.queues.blocking_queue import AsyncQueue, BlockingQueue, SendOptions
@@ -24,6 +24,8 @@ __all__ = ["BlockingFunction", "FunctionQueue", "FunctionSender", "JobFunction"]
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
+OF_OTHERS = ("delay", "apply_async", "enqueue")
+"""How Celery and RQ send a job."""
 OPTIONS = frozenset(SendOptions.__annotations__)
 
 
@@ -41,6 +43,7 @@ class FunctionSender(Generic[P, R]):
 
     def __init__(self, queue: FunctionQueue, signature: Signature, options: Mapping[str, Any]) -> None:
         self.queue, self.signature, self._options = queue, signature, options
+        self._blocking = BlockingFunction[P, R](BlockingQueue(queue, queue.app), signature, options)  # tests patch it
 
     @returns_coroutine
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, SentJob[R]]:
@@ -60,7 +63,7 @@ class FunctionSender(Generic[P, R]):
     @property
     def blocking(self) -> BlockingFunction[P, R]:
         """The function for code without async, such as Django and Flask: `resize.blocking.send(7)`."""
-        return BlockingFunction(BlockingQueue(self.queue, self.queue.app), self.signature, self._options)
+        return self._blocking
 
 
 class BlockingFunction(Generic[P, R]):
@@ -93,6 +96,12 @@ class JobFunction(FunctionSender[P, R], Generic[P, R, T]):
         record = ConsumerRecord(self.queue.name, -1, -1, self.queue.app.clock.now_ms(), None, None)
         by_position, by_name = self.signature.bind(self.signature.named(args, kwargs), Job(record, 1, self.name))
         return call(*by_position, **by_name)
+
+    if not TYPE_CHECKING:  # type checkers would accept each name
+
+        def __getattr__(self, name: str) -> Any:
+            fix = " Fix: `.blocking.send(…)`, or `await ….send(…)`." if name in OF_OTHERS else ""
+            raise AttributeError(f"A job function has no attribute {name!r}.{fix}")
 
     def __repr__(self) -> str:
         return f"<function {self.name} of queue {self.queue.name}>"

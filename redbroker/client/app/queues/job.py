@@ -75,7 +75,10 @@ class Job:
 
         job.report_progress({"done": 3, "of": 10})
         """
-        encoded = JSON.encode(progress) or b"null"
+        try:
+            encoded = JSON.encode(progress) or b"null"
+        except ValueError:
+            raise ValueError("Progress is not JSON. Fix: report a number, a text, or a dict with text keys.") from None
         if len(encoded) > PROGRESS_BYTES_MAX:
             raise ValueError(f"Progress has {len(encoded):,} bytes. Fix: report at most {PROGRESS_BYTES_MAX:,}.")
         if self.followed is not None:

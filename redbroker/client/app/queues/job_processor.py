@@ -11,6 +11,7 @@ The job remains locked until one of these is done. So if this process dies, anot
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import logging
 from collections.abc import Callable, Sequence
@@ -50,7 +51,7 @@ log = logging.getLogger(__name__)
 DEPLOY_MS = 3_600_000
 """For so long, a job waits for a process that knows its function and arguments. Then it fails."""
 UNKNOWN_PAUSE_MS = 5_000
-UNKNOWN_LOGGED_MAX = 100
+UNKNOWN_REASONS_MAX = 100
 
 
 class UnfinishedJob(Exception):
@@ -96,7 +97,7 @@ class JobProcessor:
             can_stop = handler.is_async or each.own_process
             self._callees[name] = Callee(name, handler, each.retry, each.signature, encode, can_stop)
         self._only = self._callees.get(ONLY)
-        self._unknown = set[str]()  # reasons that were logged
+        self._unknown = dict[str, int]()  # why calls were unknown, and when that was first so
         self.attempts = set[Attempt]()
         """Those at jobs with `result=` that run now."""
         self._tracebacks = LoggedTracebacks()
@@ -144,8 +145,11 @@ class JobProcessor:
             if attempt is None:
                 await handler.run(value, context)
             else:
-                with attempt.running(self.attempts, can_stop=callee.can_stop):
-                    result = await handler.run(value, context)
+                result = await attempt.run(handler.run(value, context), self.attempts, can_stop=callee.can_stop)
+        except asyncio.CancelledError:
+            if attempt is not None and job.is_locked:  # otherwise it may run in another process
+                await attempt.returned()
+            raise
         except TemplateError:
             job.finish("return")
             raise
@@ -173,15 +177,20 @@ class JobProcessor:
 
     async def _undecodable(self, job: LockedJob, attempt: Attempt | None, error: Exception) -> None:
         """During a deployment, other processes may already know the type or the function, or may still know it."""
-        if isinstance(error, UnknownCall) and abs(self._clock.now_ms() - job.record.timestamp_ms) < DEPLOY_MS:
+        if isinstance(error, UnknownCall) and self._may_be_known_soon(job, str(error)):
             job.finish("return", UNKNOWN_PAUSE_MS)
-            if str(error) not in self._unknown and len(self._unknown) < UNKNOWN_LOGGED_MAX:
-                self._unknown.add(str(error))
-                log.warning("%s: %s Such jobs wait an hour for another version of the app.", job.name, error)
         elif attempt is not None and not await attempt.begin(job.attempt):
             job.finish()
         else:
             await self._failed(job, attempt, self._queue.retry, error)
+
+    def _may_be_known_soon(self, job: LockedJob, reason: str) -> bool:
+        """Whether the job is new, or this reason is: an old job can be due during a deployment, too."""
+        now_ms = self._clock.now_ms()
+        if reason not in self._unknown and len(self._unknown) < UNKNOWN_REASONS_MAX:
+            self._unknown[reason] = now_ms
+            log.warning("%s: %s Such jobs wait an hour for another version of the app.", job.name, reason)
+        return min(abs(now_ms - job.record.timestamp_ms), now_ms - self._unknown.get(reason, 0)) < DEPLOY_MS
 
     async def _failed(self, job: LockedJob, followed: Attempt | None, retry: Retry, error: Exception) -> None:
         """Release a failed job for its next attempt, or make it a dead letter."""

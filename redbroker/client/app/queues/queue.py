@@ -14,6 +14,7 @@ A queue without `value=` can have many functions instead of one worker: see func
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import logging
 import random
@@ -319,6 +320,7 @@ class Queue(Generic[V]):
                 )  # fmt: skip
         for schedule in self.schedules:
             await self.send(**schedule)
+        await self._warn_of_old_schedules()
         configs = self.app.engine.topics.configs
         if missing := self.options.group_configs.keys() - configs.of_group(self.name).keys():
             wanted = {name: self.options.group_configs[name] for name in missing}
@@ -347,6 +349,17 @@ class Queue(Generic[V]):
             unwatch()
 
     # --- inside --------------------------------------------------------------------------------------------------
+
+    async def _warn_of_old_schedules(self) -> None:
+        """A schedule stays if its function loses `every`: during a deploy, the other version may still need it."""
+        unscheduled = self._functions.targets.keys() - {each["unique"] for each in self.schedules}
+        for topic in filter(None, map(self.app.engine.topics.get, self.options.topics)) if unscheduled else ():
+            with contextlib.suppress(KafkaError):
+                for name in sorted(unscheduled & (await self.app.engine.delayed.schedules(topic)).keys()):
+                    log.warning(
+                        "Queue %s: the function %s has no every=, but its earlier schedule continues. Fix: redbroker"
+                        " queue cancel %s %s", self.name, name, self.name, name,
+                    )  # fmt: skip
 
     def _topic_ids(self) -> list[UUID | None]:
         found = map(self.app.engine.topics.get, self.options.topics)

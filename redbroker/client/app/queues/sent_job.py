@@ -197,6 +197,8 @@ class SentJob(Generic[R]):
             return None
         origin = Origin.of(job)
         self._queue, self._function = self._queue or job.queue, self._function or origin.function
+        if job.cancel and job.value is None and not job.is_running:  # its process has stopped, and no other begins it
+            job = job._replace(value=cancelled(self.id, self._queue))
         if not origin.topic or job.value is not None:
             return job, origin, None
         topic = engine.topics.get(origin.topic)
@@ -211,15 +213,20 @@ class SentJob(Generic[R]):
 
     async def _instead(self) -> bytes | None:
         """The error to return if no result can come any more."""
-        if self._awaited is None and (found := await self._read()) is not None and found[0].value is not None:
+        if (found := await self._read()) is not None and found[0].value is not None:
             return found[0].value
         return None if self._awaited is None else await self._awaited.instead()
+
+    async def _gone(self, job: StoredJob) -> bytes | None:
+        """The same for a job that was just read."""
+        waits = job.value is None and not job.is_running
+        return await self._awaited.instead() if waits and self._awaited is not None else None
 
     async def _status(self) -> JobStatus | None:
         if (found := await self._read()) is None:
             return None
         job, origin, _ = found
-        if job.value is None and not job.is_running and (instead := await self._instead()) is not None:
+        if (instead := await self._gone(job)) is not None:
             job = await self._running_app().engine.results.read(self.id) or job  # it may have ended meanwhile
             job = job._replace(value=job.value or instead)
         status = partial(JobStatus, self.id, self._queue, self._function, attempt=job.attempt)
@@ -232,8 +239,6 @@ class SentJob(Generic[R]):
                 return status(ended, error=None if ended == "cancelled" else str(error))
         if job.is_running:
             return status("running", error=job.error)
-        if job.cancel:  # its process has stopped, and no other one will begin it
-            return status("cancelled")
         if job.attempt:
             return status("retrying", error=job.error)
         return status("delayed" if origin.due_ms > job.now_ms else "waiting")
@@ -243,7 +248,7 @@ class SentJob(Generic[R]):
             return False
         (job, origin, place), engine = found, self._running_app().engine
         result = cancelled(self.id, self._queue)
-        if job.value is None and not job.is_running and await self._instead() is not None:
+        if await self._gone(job) is not None:
             return False
         if not await engine.results.cancel(self.id, result):
             return False

@@ -10,16 +10,17 @@ from __future__ import annotations
 
 import functools
 import inspect
+import re
 import sys
 from collections.abc import Callable, Mapping
-from types import SimpleNamespace
-from typing import Annotated, Any, get_type_hints
+from types import SimpleNamespace, UnionType
+from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 import orjson
 from pydantic import GetPydanticSchema, PlainSerializer, PlainValidator, TypeAdapter, ValidationError
+from pydantic.fields import FieldInfo
 from pydantic_core import core_schema
 
-from redbroker.client.app.handlers import is_context
 from redbroker.client.app.queues.job import Job
 from redbroker.client.differences import difference
 from redbroker.client.serializers import has_structs, reason
@@ -55,12 +56,20 @@ class Signature:
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         self._function, self._name = function, name
         self._parameters = list(inspect.signature(function).parameters.values())
-        self._job = next((each.name for each in self._parameters if is_context(each.annotation, Job)), None)
+        self._job = next((each.name for each in self._parameters if self._is_job(each)), None)
         self._sent = inspect.Signature([each for each in self._parameters if each.name != self._job])
         kinds = {each.kind: each.name for each in self._parameters}
         self._more_args, self._more_kwargs = kinds.get(Parameter.VAR_POSITIONAL), kinds.get(Parameter.VAR_KEYWORD)
         self._positions = [each.name for each in self._sent.parameters.values() if each.kind < Parameter.VAR_POSITIONAL]
-        self._by_name = Parameter.POSITIONAL_ONLY not in kinds and self._more_args is None
+        self._needs_positions = Parameter.POSITIONAL_ONLY in kinds or self._more_args is not None
+        self._by_position = [each for each in self._parameters if each.kind < Parameter.VAR_POSITIONAL]
+        if (
+            not self._needs_positions
+        ):  # but a decorator may expect the required ones by position, as most calls have them
+            is_wrapped = hasattr(function, "__wrapped__")
+            self._by_position = [each for each in self._by_position if is_wrapped and each.default is Parameter.empty]
+        if field := next((each.name for each in self._parameters if isinstance(each.default, FieldInfo)), None):
+            raise TypeError(f"{name} would get a Field as {field}. Fix: `{field}: Annotated[…, Field(…)] = default`.")
         if self._positions[:1] == ["self"]:
             raise TypeError(f"{name} has the parameter `self`. Fix: remove it. For the attempt, write `job: Job`.")
         if all(self._type_of(each) is not None for each in self._sent.parameters.values()):
@@ -87,7 +96,7 @@ class Signature:
     def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
         """The value of a job. Raises TypeError unless a worker would get equal arguments."""
         arguments = dict(zip(self._positions, args, strict=False), **kwargs)
-        if len(arguments) != len(args) + len(kwargs) or self._more_kwargs or not self._by_name:
+        if len(arguments) != len(args) + len(kwargs) or self._more_kwargs or self._needs_positions:
             arguments = self.named(args, kwargs)
         call, adapter, first = {"function": self._name, "arguments": arguments}, self._adapter, None
         for by_alias, round_trip in (True, False), (True, True), (False, True):
@@ -103,8 +112,8 @@ class Signature:
             first = first or problem
         self.named(args, kwargs)
         raise TypeError(
-            f"A worker would not call {self._name} with these arguments: {first}. Fix: pass the annotated types."
-            " Parameters without an annotation take only what JSON has."
+            f"A worker would not call {self._name} with these arguments: {first}. Fix: pass values of the annotated"
+            " types, or annotate the exact type. Else pass what JSON has: a list for a tuple, str(…) for a UUID."
         )
 
     def decode(self, value: bytes) -> dict[str, Any]:
@@ -122,10 +131,9 @@ class Signature:
         """What the function is called with, by position and by name. It takes them out of `arguments`."""
         if self._job is not None:
             arguments[self._job] = job
-        if self._by_name:
+        if not (self._by_position or self._more_args):
             return [], arguments
-        positions = [each for each in self._parameters if each.kind < Parameter.VAR_POSITIONAL]
-        args = [arguments.pop(each.name, each.default) for each in positions]
+        args = [arguments.pop(each.name, each.default) for each in self._by_position]
         return [*args, *(arguments.pop(self._more_args, ()) if self._more_args else ())], arguments
 
     # --- inside --------------------------------------------------------------------------------------------------
@@ -137,7 +145,7 @@ class Signature:
             for each in self._sent.parameters.values():
                 kind: Any = self._type_of(each) or Any
                 try:
-                    found = handler.generate_schema(with_structs(kind))
+                    found = strictly(handler.generate_schema(with_structs(kind)))
                 except Exception:
                     raise TypeError(
                         f"A job cannot have the parameter `{each}` of {self._name}: JSON cannot store this type. Fix:"
@@ -159,6 +167,13 @@ class Signature:
 
         return TypeAdapter(Annotated[Any, GetPydanticSchema(schema)])
 
+    def _is_job(self, parameter: Parameter) -> bool:
+        """Whether it is annotated with `Job` or `Job | None`."""
+        kind = self._type_of(parameter)
+        if kind is None:  # imported for type checkers only
+            return re.fullmatch(r"(\w+\.)?Job( \| None)?", str(parameter.annotation)) is not None
+        return kind is Job or (get_origin(kind) in (Union, UnionType) and Job in get_args(kind))
+
     def _type_of(self, parameter: Parameter) -> Any:
         """The annotation as a type. None if it names something that does not exist, at least not yet."""
         if parameter.annotation is Parameter.empty:
@@ -170,6 +185,18 @@ class Signature:
             return get_type_hints(holder, names, include_extras=True)["it"]
         except NameError:
             return None
+
+
+def strictly(schema: Any) -> Any:
+    """The same schema without conversions of numbers, such as "007" to 7. Classes keep their own rules."""
+    if not isinstance(schema, dict):
+        return [strictly(each) for each in schema] if isinstance(schema, list) else schema
+    if schema["type"] in ("int", "float", "bool"):
+        return schema | {"strict": True}
+    if schema["type"] not in ("nullable", "union", "list", "tuple", "set", "frozenset", "dict"):
+        return schema
+    parts = schema.keys() & {"schema", "choices", "items_schema", "values_schema"}
+    return schema | {part: strictly(schema[part]) for part in parts}
 
 
 def with_structs(kind: Any) -> Any:

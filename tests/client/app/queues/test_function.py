@@ -54,6 +54,11 @@ async def test_each_function_gets_its_jobs() -> None:
     with mock.patch.object(resize, "send") as send:
         await resize.send(1)
     send.assert_awaited_once_with(1)
+    with mock.patch.object(resize.blocking, "send") as send:
+        resize.blocking.send(1)
+    send.assert_called_once_with(1)
+    with pytest.raises(AttributeError, match=r"Fix: `\.blocking\.send"):
+        resize.delay(1)
 
 
 async def test_each_function_has_its_own_retry_time_limit_priority_and_schedule() -> None:
@@ -138,10 +143,11 @@ async def test_a_job_that_no_version_knows_fails_after_an_hour(
 ) -> None:
     monkeypatch.setattr(job_processor, "UNKNOWN_PAUSE_MS", 600_000)
     app = RedBroker()
-    app.queue("work").function(name="known")(lambda: None)
+    known = app.queue("work").function(name="known")(lambda: None)
     async with app.test() as t:
-        await t.send("work", b'{"function":"gone","arguments":{}}')
+        await t.send("work", b'{"function":"gone","arguments":{}}', timestamp_ms=t.clock.now_ms() - 7_200_000)
         await t.send("work", b"no job")
+        assert await t.jobs(known) == []
         await t.advance(3500)
         assert [each[:36] for each in causes(await t.records("work.dlq"))] == ["ValueError: The queue has functions,"]
         await t.advance(200)
@@ -149,6 +155,14 @@ async def test_a_job_that_no_version_knows_fails_after_an_hour(
             causes(await t.records("work.dlq"))[1] == "UnknownCall: Queue work has no function 'gone' in this process."
         )
     assert sum("wait an hour" in text for _, level, text in caplog.record_tuples if level == logging.WARNING) == 1
+
+
+async def test_a_schedule_that_the_code_has_lost_is_reported(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
+    for every in "1h", "1h", None:
+        app = RedBroker(valkey.url)
+        app.queue("work").function(name="clean", every=every)(lambda: None)
+        async with app:
+            assert ("Fix: redbroker queue cancel work clean" in caplog.text) == (every is None)
 
 
 KILLER = """

@@ -9,11 +9,13 @@ import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from redbroker import Job, JobError, JobStatus, KafkaError, RedBroker, Retry, TryAgain
 from redbroker.client.app.queues import sent_job
+from redbroker.client.app.queues.attempt import Attempt
 from redbroker.engine.shares.results import Results
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -192,22 +194,44 @@ async def test_a_job_that_waits_for_its_next_attempt_or_fails_just_then_is_cance
         assert (runs, await t.records("work.dlq"), (await jobs[0].status()).state) == ([False, True], [], "cancelled")
 
 
-async def test_a_job_counts_as_running_only_while_its_lock_is_renewed(valkey: Server, web: RedBroker) -> None:
-    service = Service(valkey.url, lock=1.5)
+@pytest.mark.parametrize("dies", [False, True])
+async def test_a_job_counts_as_running_only_while_a_process_has_it(
+    valkey: Server, web: RedBroker, monkeypatch: pytest.MonkeyPatch, dies: bool
+) -> None:
+    service = Service(valkey.url, lock=1.5 if dies else 60)
+    if dies:
+        monkeypatch.setattr(Attempt, "returned", mock.AsyncMock())  # it stores nothing at its end
     async with service.app:
         jobs = [await service.export.send(1) for _ in range(2)]
         await reaches(web, jobs[1].id, "running")
-        await asyncio.sleep(2)
+        await asyncio.sleep(2 * dies)
         assert (await jobs[0].status()).state == "running"
     assert await web.job(jobs[1].id).cancel()
     await reaches(web, jobs[0].id, "retrying")
     await reaches(web, jobs[1].id, "cancelled")
+    with pytest.raises(JobError, match="was cancelled"):
+        await web.job(jobs[1].id).result(3)
     service.go.set()
     async with service.app:
         await jobs[0].result()
-        with pytest.raises(JobError, match="was cancelled"):
-            await jobs[1].result()
+        await until(service.app.working[0].is_settled)
     assert service.seen.count("began") == 3
+
+
+async def test_an_exception_that_cannot_be_changed_keeps_its_class() -> None:
+    @dataclass(frozen=True)
+    class Declined(Exception):
+        code: int
+
+    app = RedBroker()
+
+    @app.queue("work", retry=Retry(attempts=1)).function(result=True)
+    async def pay() -> None:
+        raise Declined(1)
+
+    async with app.test():
+        with pytest.raises(JobError, match="Declined: 1"):
+            await (await pay.send()).result()
 
 
 async def test_progress_is_stored_rarely_and_checked(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ import threading
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 from uuid import UUID
 
 import msgspec
@@ -79,7 +79,7 @@ def test_decorated_functions_and_names_that_only_type_checkers_know() -> None:
     def function(rows: OnlyForCheckers, box: Box, *, job: Job | None = None) -> Any:
         return rows, box, job
 
-    wrapper = functools.wraps(function)(lambda *args, **kwargs: function(*args, **kwargs))
+    wrapper = functools.wraps(function)(lambda first, *args, **kwargs: function(first, *args, **kwargs))
     assert called(wrapper, {"a": 1}, Box(2)) == ({"a": 1}, Box(2), "the job")
     assert called(functools.partial(function, {}), Box(2)) == ({}, Box(2), "the job")
 
@@ -91,11 +91,12 @@ def test_decorated_functions_and_names_that_only_type_checkers_know() -> None:
         ((1, 2, "", 4, 5), {}, "too many positional arguments"),
         ((1,), {"image": 1}, "multiple values for argument 'image'"),
         ((1,), {"height": 1}, "unexpected keyword argument 'height'"),
-        (("7",), {}, "image is of type str and would be read as int"),
+        (("7",), {}, "image: Input should be a valid integer"),
+        ((1,), {"plain": [(1, 2)]}, "plain.0 is of type tuple and would be read as list.* a list for a tuple"),
         (("secret",), {}, "image: Input should be a valid integer"),
         ((None,), {}, "image: Input should be a valid integer"),
         ((1, 0), {}, "width: Input should be greater than 0"),
-        ((1,), {"plain": UUID(int=1)}, "plain is of type UUID and would be read as str. Fix: pass the annotated"),
+        ((1,), {"plain": UUID(int=1)}, "plain is of type UUID and would be read as str. Fix: pass values"),
         ((1,), {"plain": {1: 2}}, "plain would be read with other keys"),
         ((1,), {"plain": threading.Lock()}, "Unable to serialize unknown type"),
     ],
@@ -112,6 +113,8 @@ def test_parameters_that_no_job_can_have() -> None:
 
     with pytest.raises(TypeError, match=r"cannot have the parameter `thread.*Fix: pass an id"):
         Signature(with_a_thread, "f")
+    with pytest.raises(TypeError, match=r"Fix: `size: Annotated"):
+        Signature(lambda size=Field(default=3): None, "f")  # noqa: B008
     with pytest.raises(TypeError, match="write `job: Job`"):
         Signature(bound, "f")
 
@@ -132,3 +135,20 @@ def test_jobs_of_other_versions_and_other_languages() -> None:
     for value in None, b"", b"[]", b'{"function":1}', b"\xff", b'{"function":"\xff"}', b'{"function":"f':
         with pytest.raises(ValueError, match="so a job is JSON such as"):
             function_of(value)
+
+
+def test_only_the_class_job_is_the_job() -> None:
+    def function(number: Annotated[int, "Job number"], kind: Literal["Job", "CronJob"] = "CronJob") -> Any:
+        return number, kind
+
+    assert called(function, 1) == (1, "CronJob")
+
+
+def test_an_old_version_does_not_convert_what_a_new_one_sends() -> None:
+    def old(code: int | None = None, codes: dict[int, list[float]] | None = None) -> Any:
+        return codes
+
+    assert called(old, codes={1: [2]}) == {1: [2.0]}
+    for arguments in b'{"code":"01234"}', b'{"codes":{"1":["02"]}}':
+        with pytest.raises(UnknownCall):
+            Signature(old, "f").decode(b'{"function":"f","arguments":%b}' % arguments)
