@@ -157,7 +157,7 @@ def _of(kind: type, serializer: Serde) -> Serde:
 def reason(fault: Exception) -> str:
     """The message of an error, without the value, which may be secret."""
     if not isinstance(fault, ValidationError):
-        return str(fault)
+        return str(fault) or type(fault).__name__
     first = fault.errors(include_url=False)[0]
     why = ": ".join(filter(None, (".".join(map(str, first["loc"])), first["msg"])))
     if first["type"] == "float_type" and first["input"] is None:

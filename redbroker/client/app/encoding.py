@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from asyncio import CancelledError
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -62,8 +63,8 @@ def encode_parts(
         key_bytes = encode_key(key)
         part = "value"
         return key_bytes, encode_value(value)
-    except Exception as error:
-        message = f"The {part} of a record for {topic} is wrong: {error}"
+    except (Exception, CancelledError, SystemExit) as error:  # all that a serializer of the user may raise
+        message = f"The {part} of a record for {topic} is wrong: {str(error) or type(error).__name__}"
         raise failure(ErrorCode.INVALID_RECORD, message, ProducerRecord(topic, value, key)) from error
 
 

@@ -107,3 +107,16 @@ async def test_wrong_functions_are_named() -> None:
         app.topic("a", value_serializer="json")
     with pytest.raises(SerializationError, match=r"value_serializer returned str\. Fix: return bytes"):
         app.topic("a", value=int, value_serializer=str).encode(None, 1)
+
+
+async def test_a_serializer_that_is_cancelled_fails_its_record() -> None:
+    def cancelled(_: object) -> bytes:
+        raise asyncio.CancelledError
+
+    app = RedBroker()
+    app.topic("out", value=str, value_serializer=cancelled, value_deserializer=bytes.decode)
+    app.topic("in", value=str).subscribe(group="g", batch=10, batch_wait=0, to="out", dlq="dead")(lambda texts: texts)
+    async with app.test() as t:
+        await t.send("in", "a")
+        [dead] = await t.records("dead")
+        assert b"is wrong: CancelledError" in dict(dead.headers)["redbroker-cause"]
