@@ -27,16 +27,16 @@ def job_queue(contender: Contender, sizes: Sizes) -> Samples:
 
 
 def job_functions(contender: Contender, sizes: Sizes) -> Samples:
-    """The same jobs for a function and for a worker, in turns."""
+    """The same jobs for a function and for a worker, in turns. The best turns count: both differ less than noise."""
     command, about = application_of(contender, "jobs_redbroker")
     rates = {False: 0.0, True: 0.0}
-    for function in False, True, True, False:
+    for function in (False, True, True, False) * 2:
         with contender.storage() as storage:
             found, _ = run_client(
-                "jobs", storage, storage=storage.storage_url, command=command, count=JOBS, seconds=0.1, rate=RATE,
+                "jobs", storage, storage=storage.storage_url, command=command, count=JOBS // 2, seconds=0.1, rate=RATE,
                 concurrency=32, function=function, **about,
             )  # fmt: skip
-        rates[function] += found["jobs_per_s"]
+        rates[function] = max(rates[function], found["jobs_per_s"])
     return {"job_functions": Sample(rates[True] / rates[False])}
 
 

@@ -96,6 +96,7 @@ class JobProcessor:
             encode = bytes if in_child else functools.partial(encode_result, kind=result_type(each.function))
             can_stop = handler.is_async or each.own_process
             self._callees[name] = Callee(name, handler, each.retry, each.signature, encode, can_stop)
+        self._by_head = {each.signature.head: each for each in self._callees.values() if each.signature}
         self._only = self._callees.get(ONLY)
         self._unknown = dict[str, int]()  # why calls were unknown, and when that was first so
         self.attempts = set[Attempt]()
@@ -169,11 +170,11 @@ class JobProcessor:
             raise record.value
         if self._only is not None:
             return self._only, self._queue.topic.decode(record).value
-        name = function_of(record.value)
-        callee = self._callees.get(name)
+        value = record.value or b""
+        callee = self._by_head.get(value[: value.find(b",")]) or self._callees.get(function_of(value))
         if callee is None or callee.signature is None:
-            raise UnknownCall(f"Queue {self._queue.name} has no function {name[:100]!r} in this process.")
-        return callee, callee.signature.decode(record.value)
+            raise UnknownCall(f"Queue {self._queue.name} has no function {function_of(value)[:100]!r} in this process.")
+        return callee, callee.signature.decode(value)
 
     async def _undecodable(self, job: LockedJob, attempt: Attempt | None, error: Exception) -> None:
         """During a deployment, other processes may already know the type or the function, or may still know it."""

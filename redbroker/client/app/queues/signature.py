@@ -16,10 +16,9 @@ from collections.abc import Callable, Mapping
 from types import SimpleNamespace, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
-import orjson
 from pydantic import GetPydanticSchema, PlainSerializer, PlainValidator, TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
-from pydantic_core import core_schema
+from pydantic_core import core_schema, from_json
 
 from redbroker.client.app.queues.job import Job
 from redbroker.client.differences import difference
@@ -28,7 +27,6 @@ from redbroker.client.serializers import has_structs, reason
 __all__ = ["Signature", "UnknownCall", "function_of"]
 
 Parameter = inspect.Parameter
-BEGINNING = b'{"function":"'
 
 
 class UnknownCall(Exception):
@@ -37,12 +35,8 @@ class UnknownCall(Exception):
 
 def function_of(value: bytes | None) -> str:
     """The name of the function that a job calls. Raises ValueError if it is no such job."""
-    if value is not None and value.startswith(BEGINNING):  # as this SDK writes it
-        end = value.find(b'"', len(BEGINNING))
-        if end > 0 and (name := value[len(BEGINNING) : end]).isascii() and b"\\" not in name:
-            return name.decode()
     try:
-        found = orjson.loads(value or b"")["function"]
+        found = from_json(value or b"")["function"]
     except (ValueError, TypeError, KeyError):
         found = None
     if not isinstance(found, str):
@@ -55,6 +49,8 @@ class Signature:
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         self._function, self._name = function, name
+        self.head = f'{{"function":"{name}"'.encode()
+        """The value of its jobs up to the first comma, as `encode` writes it."""
         self._parameters = list(inspect.signature(function).parameters.values())
         self._job = next((each.name for each in self._parameters if self._is_job(each)), None)
         self._sent = inspect.Signature([each for each in self._parameters if each.name != self._job])

@@ -46,6 +46,8 @@ async def test_each_function_gets_its_jobs() -> None:
         assert await sent.result() == date(2026, 1, 2)
         assert await t.jobs(resize) == [{"image": 7, "width": 100}, {"image": 8}]
         await t.advance(3600)
+        await t.send("work", b'{"arguments": {"image": 1}, "function": "resize"}')  # from another language
+    assert seen.pop() == (1, 800)
     assert seen == [(7, 100), ("mail", 1, "ann"), (8, 800)]
     resize(9)
     assert await send_mail(day=date.min) == date.min
