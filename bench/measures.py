@@ -288,6 +288,7 @@ MEASURES: dict[str, Measure] = {
         Measure("jobs_p50", "job queue: from send to start, 200 jobs/s, p50", "ms", 2, baseline="celery"),
         Measure("jobs_p99", "the same, p99", "ms", 2, at_most=5, baseline="celery"),
         Measure("job_functions", "job queue: jobs/s of a function / of a worker", "×", 2, at_least=1.0),
+        Measure("job_functions_send", "the same, to send them", "×", 2),
         Measure("jobs_own_process", "job queue: own_process=True, two children", "jobs/s"),
         Measure("delayed_bytes", "a million delayed jobs: memory of each / bytes of its record batch", "×", 2),
         Measure("delayed_p99", "delayed jobs beside them: start after the due time, p99", "ms", 1, at_most=50),

@@ -27,17 +27,10 @@ def job_queue(contender: Contender, sizes: Sizes) -> Samples:
 
 
 def job_functions(contender: Contender, sizes: Sizes) -> Samples:
-    """The same jobs for a function and for a worker, in turns. The best turns count: both differ less than noise."""
-    command, about = application_of(contender, "jobs_redbroker")
-    rates = {False: 0.0, True: 0.0}
-    for function in (False, True, True, False) * 2:
-        with contender.storage() as storage:
-            found, _ = run_client(
-                "jobs", storage, storage=storage.storage_url, command=command, count=JOBS // 2, seconds=0.1, rate=RATE,
-                concurrency=32, function=function, **about,
-            )  # fmt: skip
-        rates[function] = max(rates[function], found["jobs_per_s"])
-    return {"job_functions": Sample(rates[True] / rates[False])}
+    """The same jobs for a function and for a worker."""
+    with contender.storage() as storage:
+        found, _ = run_client("job_turns", storage, storage=storage.storage_url)
+    return {"job_functions": Sample(found["handling"]), "job_functions_send": Sample(found["sending"])}
 
 
 def own_process(contender: Contender, sizes: Sizes) -> Samples:
@@ -67,7 +60,7 @@ def share_locks(contender: Contender, sizes: Sizes) -> Samples:
 
 QUEUES = (
     Workload(job_queue, ("jobs", "jobs_p50", "jobs_p99"), ("valkey", "celery")),
-    Workload(job_functions, ("job_functions",), ("valkey",)),
+    Workload(job_functions, ("job_functions", "job_functions_send"), ("valkey",)),
     Workload(own_process, ("jobs_own_process",), ("valkey",)),
     Workload(delayed_jobs, ("delayed_bytes", "delayed_p99"), ("valkey",), once=True),
     Workload(share_locks, ("acquire_ms", "acknowledge_ms"), ("valkey",)),

@@ -18,10 +18,8 @@ from redbroker import RedBroker
 SEND_AT_ONCE = 500
 
 
-def declare(
-    app: RedBroker, file: str, concurrency: int, function: bool, own_process: bool
-) -> Callable[[int], Awaitable[Any]]:
-    """Declare a queue with a worker, or with a function. Returns what sends a job."""
+def declare(app: RedBroker, file: str, concurrency: int, own_process: bool) -> Callable[[int], Awaitable[Any]]:
+    """Declare a queue with a worker, or with a function in child processes. Returns what sends a job."""
     delays = os.open(file, os.O_WRONLY | os.O_APPEND)
 
     async def handle(sent_ns: int) -> None:
@@ -32,8 +30,6 @@ def declare(
 
     if own_process:
         return app.queue("children", concurrency=concurrency).function(own_process=True)(handle_plain).send
-    if function:
-        return app.queue("functions", concurrency=concurrency).function(handle).send
     queue = app.queue("jobs", value=int, partitions=1)
     queue.worker(concurrency=concurrency)(handle)
     return queue.send
@@ -63,12 +59,11 @@ async def send(app: RedBroker, send_job: Callable[[int], Awaitable[Any]], count:
 
 
 async def main(
-    what: str, storage: str, file: str, concurrency: int, count: int = 0, rate: int = 0, function: bool = False,
-    own_process: bool = False,
-) -> None:  # fmt: skip
+    what: str, storage: str, file: str, concurrency: int, count: int = 0, rate: int = 0, own_process: bool = False
+) -> None:
     """Run one of both."""
     app = RedBroker(storage)
-    send_job = declare(app, file, concurrency, function, own_process)
+    send_job = declare(app, file, concurrency, own_process)
     await (work(app) if what == "work" else send(app, send_job, count, rate))
 
 
