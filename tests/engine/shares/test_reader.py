@@ -44,7 +44,7 @@ async def test_released_records_come_back_with_one_attempt_more(engine: Engine, 
     await ann.read()
     for offset in (3, 4, 15):
         await ann.say("release", offset)
-    assert await ben.read() == [3, 4, 15]
+    assert await ben.next() == [3, 4, 15]
     assert [tuple(each[:3]) for each in ben.deliveries[0].ranges] == [(3, 4, 2), (15, 15, 2)]
 
 
