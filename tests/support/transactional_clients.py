@@ -345,6 +345,7 @@ class KafkaPython(TransactionalClient):
 
     def subscribe(self, topic: str, group: str) -> None:
         self.consumer = self._consumer(topic, group=group, committed=True)
+        self.consumer.partitions_for_topic(topic)  # or it may join without them, and get no partition
 
     def take(self, count: int) -> list[tuple[int, int, str]]:
         def one() -> list[Any]:
