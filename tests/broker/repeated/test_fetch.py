@@ -102,8 +102,7 @@ async def following(server: Server, **fields: Any) -> tuple[Consumer, asyncio.Ta
     await append(server.engine)
     await consumer.fetch(0)
     answer = asyncio.create_task(consumer.fetch(1))
-    tail = server.engine.log.partitions.get(topic_of(server.engine), 0).keys.tail
-    await until(lambda: answer.done() or server.engine.announcements.awaited(tail))
+    assert await still_waits(answer, server.engine.announcements)  # Redis has confirmed the subscription
     await append(server.engine)
     await answer
     answer = asyncio.create_task(consumer.fetch(2))
@@ -139,6 +138,9 @@ async def test_a_wait_ends_in_time(server: Server) -> None:
     repeating, plain = (Consumer(server, max_wait_ms=100, fresh=fresh) for fresh in (False, True))
     await append(server.engine)
     await repeating.fetch(0)
+    tail = server.engine.log.partitions.get(topic_of(server.engine), 0).keys.tail
+    server.engine.announcements.watch(tail)
+    await until(lambda: server.engine.announcements.subscription(tail))
     await repeating.fetch(1)
     for _ in range(2):
         began_s = time.perf_counter()
@@ -178,15 +180,17 @@ async def test_a_right_that_is_lost_meanwhile_ends_it(server: Server) -> None:
 
 
 async def test_after_another_right_changes_it_waits_without_a_task_again(server: Server) -> None:
-    consumer, answer = await following(server, max_wait_ms=100)
+    consumer, answer = await following(server)
+    await append(server.engine)
     await answer
     acl = AclBinding(
         ResourceType.TOPIC, PatternType.LITERAL, "others", "User:*", "*", Operation.READ, Permission.DENY
     ).pack()
     await server.engine.security.change(acls={acl: ""})
     await consumer.fetch(2)
-    answer = asyncio.create_task(consumer.fetch(2))
+    answer = asyncio.create_task(consumer.fetch(3))
     await until(lambda: server.broker.following)
+    await append(server.engine)
     await answer
     consumer.close()
 
