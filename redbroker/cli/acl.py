@@ -7,7 +7,6 @@ are all topics.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -24,22 +23,27 @@ from redbroker.cli.shared import (
     check_one_name,
     confirm,
     in_storage,
-    user_name,
+    warn,
     with_engine,
 )
-from redbroker.errors import KafkaError, UsageError, did_you_mean
+from redbroker.errors import UsageError
 from redbroker.logs import printable
+from redbroker.operations.acls import (
+    check_resource,
+    filters_of,
+    grouped,
+    kind_name,
+    ordered,
+    resources_of,
+    row_of,
+    wanted_acls,
+)
+from redbroker.operations.names import principal_of, user_name
 from redbroker.operations.wording import counted
 from redbroker.security.acls import (
-    ANY_HOST,
-    ANY_NAME,
-    CLUSTER_NAME,
     AclBinding,
     AclFilter,
-    Operation,
     PatternType,
-    Permission,
-    ResourceType,
     unpack_acls,
 )
 from redbroker.security.users import users_of
@@ -92,7 +96,7 @@ def add(
     resources = resources_of(topic, group, transactional_id, cluster)
     acls = wanted_acls(user, producer, consumer, operation, resources, host, deny)
     for resource in resources:
-        check_resource(*resource)
+        warn(check_resource(*resource))
 
     async def work(engine: Engine) -> bool:
         await engine.security.load()
@@ -204,111 +208,6 @@ def is_doubtful(name: str) -> bool:
     return False
 
 
-Resource = tuple[ResourceType, PatternType, str]
-
-
-def resources_of(topics: list[str], groups: list[str], transactional_ids: list[str], cluster: bool) -> list[Resource]:
-    """Return the type, pattern type and name of each resource on the command line."""
-    named = {
-        ResourceType.TOPIC: topics,
-        ResourceType.GROUP: groups,
-        ResourceType.TRANSACTIONAL_ID: transactional_ids,
-        ResourceType.CLUSTER: [CLUSTER_NAME] if cluster else [],
-    }
-    return [
-        (kind, PatternType.PREFIXED, name[:-1])
-        if len(name) > 1 and name.endswith("*")
-        else (kind, PatternType.LITERAL, name)
-        for kind, names in named.items()
-        for name in names
-    ]
-
-
-def check_resource(kind: ResourceType, pattern: PatternType, name: str) -> None:
-    """Raise `UsageError` if no resource can have such a name. Kafka stores these ACLs, but they never apply."""
-    from redbroker.engine.cluster.topic import check_name
-
-    if name == ANY_NAME and pattern is PatternType.LITERAL:
-        return
-    if kind is not ResourceType.TOPIC:
-        check_one_name(name, f"--{kind.name.lower().replace('_', '-')}", commas=True)
-        return
-    try:
-        check_name(name + "x" * (pattern is PatternType.PREFIXED))
-    except KafkaError:
-        raise UsageError(
-            f"no topic can have the name {name!r}, so the ACL would never apply; fix: repeat --topic for each topic,"
-            " and write * only at the end"
-        ) from None
-
-
-def principal_of(user: str) -> str:
-    """Return the principal of a user. `User:alice` and `alice` are the same."""
-    return f"User:{user_name(user)}"
-
-
-def wanted_acls(
-    user: str, producer: bool, consumer: bool, operations: list[str], resources: list[Resource], hosts: list[str],
-    deny: bool,
-) -> list[AclBinding]:  # fmt: skip
-    """Return the ACLs that the command line describes, or raise `UsageError`."""
-    kinds = {kind for kind, _, _ in resources}
-    if not resources:
-        raise UsageError("name what the user may use, for example --topic orders")
-    if not (producer or consumer or operations):
-        raise UsageError("say what the user may do: --producer, --consumer or --operation NAME")
-    if (producer or consumer) and ResourceType.TOPIC not in kinds:
-        raise UsageError("--producer and --consumer need --topic")
-    if consumer and ResourceType.GROUP not in kinds:
-        raise UsageError("--consumer needs --group, because a consumer commits its offsets there")
-    usual: dict[ResourceType, set[Operation]] = {kind: set() for kind in ResourceType}
-    if producer:
-        usual[ResourceType.TOPIC] |= {Operation.WRITE, Operation.DESCRIBE, Operation.CREATE}
-        usual[ResourceType.TRANSACTIONAL_ID] |= {Operation.WRITE, Operation.DESCRIBE}
-    if consumer:
-        usual[ResourceType.TOPIC] |= {Operation.READ, Operation.DESCRIBE}
-        usual[ResourceType.GROUP] |= {Operation.READ}
-    named = [operation_named(word) for word in operations]
-    acls = [
-        AclBinding(kind, pattern, name, principal_of(user), host, each, Permission.DENY if deny else Permission.ALLOW)
-        for kind, pattern, name in resources
-        for host in hosts or [ANY_HOST]
-        for each in sorted(usual[kind].union(named))
-    ]
-    for acl in acls:
-        if mistake := acl.mistake() or useless(acl):
-            raise UsageError(mistake)
-    return acls
-
-
-def operation_named(word: str) -> Operation:
-    """Return the operation of a name like `describe-configs` or `DescribeConfigs`."""
-    known = {each.name.lower().replace("_", ""): each for each in Operation if each is not Operation.ANY}
-    found = known.get(word.lower().replace("-", "").replace("_", ""))
-    if found is None:
-        names = [each.name.lower().replace("_", "-") for each in known.values()]
-        meant = did_you_mean(word, names, f"; use one of {', '.join(names)}")
-        raise UsageError(f"there is no operation {word}{meant}")
-    return found
-
-
-def useless(acl: AclBinding) -> str | None:
-    """Return a sentence if no API checks this operation on this type of resource."""
-    from redbroker.broker.authorizer import Right
-
-    checked = {right.operation for right in Right if right.resource_type is acl.resource_type} | {Operation.ALL}
-    if acl.operation in checked:
-        return None
-    names = ", ".join(each.name.lower().replace("_", "-") for each in sorted(checked))
-    return f"{acl.operation.name.lower()} does not apply to a {kind_name(acl.resource_type)}; use one of {names}"
-
-
-def filters_of(user: str | None, resources: Iterable[Resource]) -> list[AclFilter]:
-    """Return filters that select the ACLs of a user (None: all users) for these resources (none: all resources)."""
-    principal = principal_of(user) if user else None
-    return [AclFilter(*resource, principal=principal) for resource in resources] or [AclFilter(principal=principal)]
-
-
 async def selected(engine: Engine, filters: list[AclFilter]) -> list[AclBinding]:
     """Return the stored ACLs that a filter matches."""
     await engine.security.load()
@@ -316,27 +215,10 @@ async def selected(engine: Engine, filters: list[AclFilter]) -> list[AclBinding]
     return [acl for acl in acls if acl and any(each.matches(acl) for each in filters)]
 
 
-def kind_name(kind: ResourceType) -> str:
-    return kind.name.lower().replace("_", " ")
-
-
 def print_acls(acls: list[AclBinding], output: Format, nothing: str) -> None:
     """Print a JSON object for each ACL, or a table with a row for each user, resource and host."""
-    acls = sorted(acls, key=lambda acl: (acl.principal, acl.resource_type, acl.name, acl.host, acl.permission, acl))
+    acls = ordered(acls)
     if output is Format.JSON:
         print_json([{name: getattr(value, "name", value) for name, value in acl._asdict().items()} for acl in acls])
         return
-    rows: dict[tuple[str, ...], list[str]] = {}
-    for acl in acls:
-        pattern = acl.name + "*" * (acl.pattern_type is PatternType.PREFIXED)
-        key = (
-            user_name(acl.principal), acl.permission.name.lower(), kind_name(acl.resource_type), pattern,
-            acl.host,
-        )  # fmt: skip
-        rows.setdefault(key, []).append(acl.operation.name.lower().replace("_", "-"))
-    table = [
-        {"user": user, "permission": permission, "operations": ", ".join(operations), "resource": kind, "name": name,
-         "host": host}
-        for (user, permission, kind, name, host), operations in rows.items()
-    ]  # fmt: skip
-    show(table, output, nothing=nothing)
+    show([row_of(each) for each in grouped(acls)], output, nothing=nothing)

@@ -16,13 +16,14 @@ import typer
 from redbroker.cli.completion import group_names
 from redbroker.cli.output import show
 from redbroker.cli.running import settings_for
-from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, check_plain, pairs, with_engine
+from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, pairs, with_engine
 from redbroker.config import ENV_PREFIX, Settings, setting_name
 from redbroker.engine.storage_url import storage_name
 from redbroker.errors import ErrorCode, KafkaError, UsageError, did_you_mean
 from redbroker.kafka_configs.tables import BROKER_CONFIGS, OWN_DYNAMIC, RULES
 from redbroker.kafka_configs.values import HIDDEN, without_units
 from redbroker.logs import printable
+from redbroker.operations.names import check_plain
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:

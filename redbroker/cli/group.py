@@ -18,13 +18,13 @@ from redbroker.cli.shared import (
     StorageOption,
     WatchOption,
     YesOption,
-    check_plain,
     confirm,
     in_storage,
     with_engine,
 )
 from redbroker.errors import UsageError, raised
 from redbroker.logs import printable
+from redbroker.operations.names import check_plain
 from redbroker.operations.positions import Position
 from redbroker.operations.wording import counted
 

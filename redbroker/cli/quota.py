@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any
@@ -11,22 +10,16 @@ import typer
 
 from redbroker.cli.output import print_json, show
 from redbroker.cli.running import settings_for
-from redbroker.cli.shared import Format, FormatOption, StorageOption, check_one_name, user_name, with_engine
+from redbroker.cli.shared import Format, FormatOption, StorageOption, check_one_name, with_engine
 from redbroker.errors import UsageError
+from redbroker.operations.quotas import EACH, NAMES, amount, named, shown
 from redbroker.security.quotas import (
-    CONNECTIONS,
-    CONSUMER_BYTES,
     DEFAULT,
-    MUTATIONS,
-    PRODUCER_BYTES,
-    REQUEST_TIME,
     QuotaEntity,
     check_quota,
-    entity_of,
     pack_quotas,
     unpack_quotas,
 )
-from redbroker.units import size_bytes
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -39,18 +32,7 @@ UserOption = Annotated[
 ClientOption = Annotated[str | None, typer.Option("--client-id", metavar="NAME", help="'*' is each other client id.")]
 IpOption = Annotated[str | None, typer.Option("--ip", metavar="ADDRESS", help="'*' is each other address.")]
 
-FLAGS = {
-    PRODUCER_BYTES: "--produce",
-    CONSUMER_BYTES: "--fetch",
-    REQUEST_TIME: "--request-time",
-    MUTATIONS: "--topic-changes",
-    CONNECTIONS: "--connections",
-}
-EACH = "*"
-UNITS = {
-    "": 1, "k": 1_000, "M": 1_000_000, "G": 1_000_000_000, "Ki": 1 << 10, "Mi": 1 << 20, "Gi": 1 << 30,
-}  # fmt: skip
-BYTES = (PRODUCER_BYTES, CONSUMER_BYTES)
+FLAGS = {key: f"--{name}" for key, name in NAMES.items()}
 
 
 @app.command("set")
@@ -135,45 +117,9 @@ def change(entity: QuotaEntity, values: Mapping[str, float], storage: str | None
         print("removed")
 
 
-def named(user: str | None, client_id: str | None, ip: str | None) -> QuotaEntity:
-    """Return the entity of the flags. Raise `UsageError` without one."""
-    names = {"user": user and user_name(user), "client-id": client_id, "ip": ip}
-    given = {kind: None if name == EACH else name for kind, name in names.items() if name is not None}
-    if not given:
-        raise UsageError("whose quota? use --user, --client-id, both, or --ip")
-    return entity_of(given)
-
-
-def amount(text: str, key: str) -> float:
-    """Return the number in `10MB/s`, `50%` or `5/s`. Raise `UsageError` if the unit is that of another quota."""
-    number = text.strip().removesuffix("%" if key == REQUEST_TIME else "/s").strip()
-    if key != REQUEST_TIME and (key in BYTES or number[-1:] in ("k", "M", "G")):
-        nbytes = size_bytes(number)
-        if nbytes is not None:
-            return nbytes
-    if not re.fullmatch(r"\d{1,18}(\.\d{1,9})?", number, re.ASCII):
-        expected = "bytes per second, such as 500kB/s or 10MB/s" if key in BYTES else "a number, such as 5/s"
-        if key == REQUEST_TIME:
-            expected = "a share of the time of one worker, such as 50%"
-        raise UsageError(f"{FLAGS[key]} takes {expected}, not {text!r}")
-    return float(number)
-
-
 def row(entity: QuotaEntity, values: Mapping[str, float], output: Format) -> dict[str, Any]:
     """Return one line of the list: names as in the flags, or for JSON, Kafka's keys."""
     names = {field: EACH if name == DEFAULT else name for field, name in entity._asdict().items()}
     if output is Format.JSON:
         return {**names, **{key: values.get(key) for key in FLAGS}}
     return names | {flag[2:].replace("-", "_"): shown(key, values.get(key)) for key, flag in FLAGS.items()}
-
-
-def shown(key: str, value: float | None) -> str | None:
-    """Return an amount exactly, so that `quota set` accepts it."""
-    if value is None:
-        return None
-    if key == REQUEST_TIME:
-        return f"{value:g}%"
-    if key not in BYTES:
-        return f"{value:g}/s"
-    unit = max((unit for unit, size in UNITS.items() if value % size == 0), key=UNITS.__getitem__)
-    return f"{int(value) // UNITS[unit]} {unit}B/s"

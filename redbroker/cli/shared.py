@@ -16,7 +16,7 @@ import typer
 from redbroker.cli.running import run
 from redbroker.errors import KafkaError, UsageError
 from redbroker.logs import printable
-from redbroker.text_files import without_quotes
+from redbroker.operations.names import doubt_about
 
 if TYPE_CHECKING:
     from redbroker.config import Settings
@@ -47,30 +47,15 @@ EveryOption = Annotated[float, typer.Option("--every", metavar="SECONDS", min=0.
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show what would change, and change nothing.")]
 
 
-def user_name(text: str) -> str:
-    """Return the name of a user. `User:alice` and `alice` are the same."""
-    return re.sub("^user:", "", text, flags=re.IGNORECASE)
-
-
 def check_one_name(name: str, flag: str, *, commas: bool = False) -> None:
-    """Raise `UsageError` for `a,b` and `a*b`: they would be stored as one name that nothing has.
-
-    The subjects of certificates may contain both, as in `CN=*.example.com,O=Acme`. With `commas`, only warn of `a,b`,
-    because Kafka's clients can have such a name.
-    """
-    check_plain(name, flag)
-    if "=" in name or not ("*" in name or "," in name):
-        return
-    if "*" in name or not commas:
-        raise UsageError(f"{flag} takes one name, not {name!r}; fix: name each one separately")
-    sentence = f"{flag} {printable(name)} is one name with a comma; if you mean several, name each one separately"
-    print(f"warning: {sentence}.", file=sys.stderr)
+    """Raise `UsageError` for `a,b` and `a*b`. With `commas`, only warn of `a,b`."""
+    warn(doubt_about(name, flag, commas=commas))
 
 
-def check_plain(name: str, flag: str) -> None:
-    """Raise `UsageError` for `'ann'` and `ann ` with a line end or space: others would not have this name."""
-    if name != (plain := without_quotes(name.strip()).strip()):
-        raise UsageError(f"{flag} takes a name without quotes or spaces around it, not {name!r}; fix: {plain}")
+def warn(sentence: str) -> None:
+    """Print a warning, unless it is empty."""
+    if sentence:
+        print(f"warning: {sentence}.", file=sys.stderr)
 
 
 def with_engine(settings: Settings, work: Callable[[Engine], Awaitable[T]]) -> T:

@@ -21,25 +21,23 @@ from redbroker.cli.shared import (
     FormatOption,
     StorageOption,
     YesOption,
-    check_plain,
     confirm,
     in_storage,
-    user_name,
     with_engine,
 )
 from redbroker.errors import UsageError
 from redbroker.logs import printable
+from redbroker.operations.names import check_plain, user_name
+from redbroker.operations.users import PASSWORD_BYTES_MAX, check_password, password_fields, removed_fields
 from redbroker.secret_files import shown
-from redbroker.security.scram import ITERATIONS_NEW, Mechanism, ScramCredential, derive
-from redbroker.security.users import field_of, fields_of, name_problem, password_problem, users_of
+from redbroker.security.scram import Mechanism, ScramCredential
+from redbroker.security.users import name_problem, password_problem, users_of
 from redbroker.text_files import password_in
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
 
 app = typer.Typer(no_args_is_help=True, help="Create, list and delete the users that log in to workers.")
-
-PASSWORD_BYTES_MAX = 4_096
 
 
 class MechanismName(enum.StrEnum):
@@ -70,22 +68,16 @@ def create(
         check_plain(name, "user create")
     elif not replace:
         raise UsageError(f"the user {name} exists; fix: add --replace to give it another password")
-    password = read_password(password_file)
-    credentials = {
-        each: derive(each, password, ITERATIONS_NEW).pack() if mechanism in (None, each.sasl_name) else None
-        for each in Mechanism
-    }
+    mechanisms = [each for each in Mechanism if mechanism in (None, each.sasl_name)]
+    fields = password_fields(name, read_password(password_file), mechanisms)
 
     async def work(engine: Engine) -> None:
         await engine.security.load()
-        others = dict.fromkeys(fields_of(engine.security.users, name))  # the old password must not stay valid
-        await engine.security.change(
-            users=others | {field_of(each, name): stored for each, stored in credentials.items()}
-        )
+        await engine.security.change(users=removed_fields(engine.security.users, [name]) | fields)
 
     with_engine(settings, work)
     if output is Format.JSON:
-        print_json({"user": name, "mechanisms": [each.sasl_name for each, stored in credentials.items() if stored]})
+        print_json({"user": name, "mechanisms": [each.sasl_name for each in mechanisms]})
     else:
         only = f", which can use only {mechanism} now" if exists and mechanism else ""
         print(f"{'replaced the password of' if exists else 'created'} {printable(name)}{only}")
@@ -122,8 +114,7 @@ def delete(
 
     async def work(engine: Engine) -> None:
         await engine.security.load()
-        users = engine.security.users
-        await engine.security.change(users={field: None for name in names for field in fields_of(users, name)})
+        await engine.security.change(users=removed_fields(engine.security.users, names))
 
     with_engine(settings, work)
     print_result(output, f"deleted {', '.join(map(printable, names))}", [{"deleted": name} for name in names])
@@ -160,10 +151,7 @@ def read_password(file: Path | None) -> str:
         password = password_in(content).decode()
     except UnicodeDecodeError:
         raise UsageError("the password is not UTF-8") from None
-    if not password or len(content) > PASSWORD_BYTES_MAX:
-        raise UsageError(f"the password must have 1 to {PASSWORD_BYTES_MAX} bytes")
-    if not password.isprintable():
-        raise UsageError("the password must be one line without control characters")
+    check_password(password, len(content))
     if problem := password_problem(password):
         print(f"warning: {problem}, and repeat this command with --replace.", file=sys.stderr)
     return password

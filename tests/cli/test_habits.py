@@ -3,9 +3,10 @@
 import pytest
 
 from redbroker.cli.habits import check_pasted
-from redbroker.cli.shared import check_plain, pairs, user_name
+from redbroker.cli.shared import pairs
 from redbroker.config import Settings
 from redbroker.errors import UsageError
+from redbroker.operations.names import check_plain, user_name
 from redbroker.text_files import without_quotes
 
 

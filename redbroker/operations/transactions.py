@@ -1,0 +1,84 @@
+"""Describes transactions, and ends one that holds up consumers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from redbroker.errors import ErrorCode, KafkaError, did_you_mean, raised
+from redbroker.machines.transaction import LATER_STATE, Transaction
+from redbroker.operations.counts import records_between
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+
+ATTEMPTS = 5
+PRODUCERS_MAX = 100_000
+
+
+def check_abortable(name: str, found: Transaction) -> None:
+    """Raise `KafkaError` if the transaction is not open, or if its outcome is decided."""
+    if not found.is_known:
+        raise LATER_STATE
+    if found.deadline_ms is None:
+        raise KafkaError(ErrorCode.INVALID_TXN_STATE, f"{name} has no open transaction; its state is {found.state}")
+
+
+async def finish(engine: Engine, name: str) -> None:
+    """Wait until consumers can continue. A worker writes the markers that are still missing then."""
+    for _ in range(ATTEMPTS):
+        try:
+            await engine.transactions.finish(name)
+            return
+        except KafkaError as error:
+            if error.code is not ErrorCode.CONCURRENT_TRANSACTIONS:
+                raise
+            await asyncio.sleep(0.2)
+
+
+async def existing(engine: Engine, name: str, visible: Callable[[str], bool] = bool) -> Transaction:
+    """The last transaction of an id. Raises TRANSACTIONAL_ID_NOT_FOUND, with a similar id that is `visible`."""
+    found = await engine.transactions.get(name)
+    if found is None:
+        others = list(filter(visible, await engine.transactions.names()))
+        meant = did_you_mean(name, others, "; `redbroker transaction list` shows all.")
+        raise KafkaError(ErrorCode.TRANSACTIONAL_ID_NOT_FOUND, f"there is no transactional id {name}{meant}")
+    return found
+
+
+def row(engine: Engine, name: str, found: Transaction) -> dict[str, Any]:
+    """A transaction as one JSON value. `open_s` is null if it has ended."""
+    topics = {engine.topics.by_id(UUID(topic_id)) for topic_id, _ in found.partitions}
+    return {
+        "transactional_id": name,
+        "state": found.state,
+        "open_s": found.open_ms(engine.transactions.now_ms(name)) / 1000 if found.is_open else None,
+        "timeout_s": found.timeout_ms / 1000,
+        "producer_id": found.producer.id,
+        "producer_epoch": found.producer.epoch,
+        "topics": sorted(topic.name for topic in topics if topic is not None),
+        "groups": sorted(found.groups),
+    }
+
+
+async def partitions(engine: Engine, found: Transaction) -> list[dict[str, Any]]:
+    """A row for each partition of an open transaction, without those of deleted topics.
+
+    `first_offset` is where the transaction begins there, and null before its first record. `withheld` is the number of
+    records from there on.
+    """
+    topics = ((engine.topics.by_id(UUID(topic_id)), number) for topic_id, number in found.partitions)
+    wanted = sorted(
+        ((topic, number) for topic, number in topics if topic is not None), key=lambda each: (each[0].name, each[1])
+    )
+    bounds, producers = await asyncio.gather(engine.log.bounds(wanted), engine.log.producers(wanted, PRODUCERS_MAX))
+    rows = []
+    for (topic, number), bound, known in zip(wanted, bounds, producers, strict=True):
+        offsets = [each.first_open_offset for each in raised(known) if each.id == found.producer.id]
+        first = offsets[0] if offsets and offsets[0] >= 0 else None
+        begin, end = {} if first is None else {number: first}, {number: raised(bound).high_watermark}
+        withheld = sum((await records_between(engine, topic, begin, end)).values())
+        rows.append({"topic": topic.name, "partition": number, "first_offset": first, "withheld": withheld})
+    return rows
