@@ -1,4 +1,5 @@
 """Names and values that try to become part of a page: nothing runs, no page breaks, and none is too long.
+On a phone, each page shows all that it shows on a wide screen.
 
 The test opens one page of every kind that links lead to, from the overview on. So it finds new pages itself: link them,
 and add to `fill` what they show.
@@ -16,7 +17,8 @@ import orjson
 from redbroker import Admin, Connection, Consumer, Producer
 from tests.support.console import Site
 
-PAGES_MAX = 60
+PAGES_MAX = 90
+PHONE = {"width": 390, "height": 800}
 PAGE_BYTES_MAX = 1_000_000
 HOSTILE = (
     "<script>console.error('it runs')</script><hostile-element>"
@@ -94,13 +96,59 @@ CHECK = """() => {
 }"""
 
 
-def test_hostile_values_stay_text_on_every_page(site: Site, tab: Any) -> None:
+OUT_OF_SIGHT = """() => {
+    const width = document.documentElement.clientWidth, found = [];
+    const inSight = (element) => {
+        const { left, right } = element.getBoundingClientRect();
+        const limit = element.closest("table")?.parentElement.getBoundingClientRect().right ?? width;
+        return element.checkVisibility() && left >= 0 && right <= Math.min(width, limit) + 1;
+    };
+    if (document.documentElement.scrollWidth > width) found.push("the right side of the page");
+    for (const link of document.querySelectorAll("nav a, th a")) if (!inSight(link)) found.push(link.outerHTML);
+    for (const cell of document.querySelectorAll("td")) {
+        if (!cell.textContent.trim() && !cell.childElementCount) continue;
+        const head = cell.colSpan == 1 && cell.closest("table").tHead?.rows[0].cells[cell.cellIndex];
+        const name = head ? head.textContent.trim() : "";
+        const isAbove = name && inSight(head) && head.offsetLeft == cell.offsetLeft;
+        const hasName = !name || isAbove || getComputedStyle(cell, "::before").content.includes(name);
+        if (!inSight(cell) || !hasName) found.push(`${name}: ${cell.outerHTML.slice(0, 200)}`);
+    }
+    return found;
+}"""
+OPEN_ALL = """() => Promise.all([...document.querySelectorAll("details:not([open])")].map(
+    (each) => new Promise((done) => { each.ontoggle = done; each.open = true; })
+))"""
+
+
+def test_a_folded_table_stays_so_when_it_is_renewed_and_unfolds_on_a_wide_screen(site: Site, tab: Any) -> None:
+    async def create(connection: Connection, names: list[str]) -> None:
+        for name in names:
+            await connection.engine.topics.create(name, 1)
+
+    site.run(lambda connection: create(connection, [f"orders-{number}" for number in range(20)]))
+    tab.set_viewport_size(PHONE)
+    tab.clock.install()
+    tab.goto("/topics")
+    place = tab.evaluate("scrollTo(0, document.body.scrollHeight), scrollY")
+    site.run(lambda connection: create(connection, ["payments"]))
+    tab.clock.run_for(5_000)
+    tab.locator("tr:has-text('payments') td[data-folded-name=partitions]").wait_for()
+    assert tab.evaluate(OUT_OF_SIGHT) == []
+    assert tab.evaluate("scrollY") >= place > 0
+    tab.set_viewport_size({"width": 1400, "height": 800})
+    tab.locator("table:not([data-folded])").wait_for()
+
+
+def test_on_every_page_hostile_values_stay_text_and_a_phone_shows_every_column(site: Site, tab: Any) -> None:
     site.run(fill)
     found = pages(site)
     assert any(path.startswith("/dead-letters/orders.dlq/0/") for path in found), found
+    tab.set_viewport_size(PHONE)
     for path in found:
         response = tab.goto(path, wait_until="load")
         assert response.status == 200, path
         seen = tab.evaluate(CHECK.replace("%d", str(7919 * 7907)))
         assert seen.pop("open") == [], f"{path}: the text behind these elements is reversed, too"
         assert seen == {"hostile": 0, "computed": False, "titles": 1, "usable": True}, path
+        tab.evaluate(OPEN_ALL)
+        assert tab.evaluate(OUT_OF_SIGHT) == [], path

@@ -49,15 +49,6 @@ def test_the_list_is_filtered_sorted_and_paged_by_its_url(site: Site, monkeypatc
     assert names(site, "/topics?internal=1&page=99") == ["payments"]
 
 
-def test_a_phone_shows_the_lag_without_scrolling(site: Site, tab: Any) -> None:
-    site.run(fill)
-    wait_until(lambda: 'title="16 messages"' in site.get("/topics").text)
-    tab.set_viewport_size({"width": 390, "height": 800})
-    for path in ("/topics", "/groups"):
-        tab.goto(path)
-        assert tab.locator(".scroll").evaluate("each => each.scrollWidth <= each.clientWidth"), path
-
-
 def test_a_person_creates_changes_and_deletes_a_topic(site: Site, tab: Any) -> None:
     tab.goto("/topics")
     tab.get_by_text("Create a topic").click()
