@@ -390,6 +390,8 @@ MEASURES: dict[str, Measure] = {
         Measure(
             "start", "start until the first ApiVersions response", "ms", at_most=700, judged=("dev",), kafka_at_most=0.1
         ),
+        Measure("command_alone", "the slowest command without a server: version, help, size", "ms", at_most=200),
+        Measure("command_storage", "the slowest command: topic list, lag, consume, produce", "ms", at_most=400),
         Measure("idle_memory", "idle broker process, resident", "MB", 1, at_most=80),
         Measure("idle_memory_all", "idle broker and storage, resident", "MB", 1, kafka_at_most=0.15),
     )

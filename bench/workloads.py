@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import statistics
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -391,6 +394,26 @@ def start(contender: Contender, sizes: Sizes) -> Samples:
     }
 
 
+def commands(contender: Contender, sizes: Sizes) -> Samples:
+    """Measure whole calls of `redbroker`, from the start of the process to its end."""
+
+    def median_ms(line: str) -> float:
+        words, times = [sys.executable, "-m", "redbroker", *line.split()], []
+        for _ in range(5):
+            began = time.perf_counter()
+            subprocess.run(words, input=b"one\n", capture_output=True, check=True, timeout=60)
+            times.append(time.perf_counter() - began)
+        return statistics.median(times) * 1e3
+
+    alone = ("version", "--help", "topic --help", "size --per-day 5GB --keep 7d")
+    stored = ("topic create calls --if-not-exists", "topic list", "lag", "produce calls", "consume calls")
+    with contender.storage() as running:
+        return {
+            "command_alone": Sample(max(map(median_ms, alone))),
+            "command_storage": Sample(max(median_ms(f"{line} --storage {running.storage_url}") for line in stored)),
+        }
+
+
 def orders(contender: Contender, sizes: Sizes, job: str, processes: int = 1) -> Sample:
     """Process orders with a stream application. The slowest library gets fewer."""
     command, about = application_of(contender)
@@ -444,6 +467,7 @@ BESIDE = (BASELINE, KAFKA, "valkey", "dev")
 STORAGES = ("valkey", "redis")
 WORKLOADS = (
     Workload(start, ("start", "idle_memory", "idle_memory_all"), warm=False),
+    Workload(commands, ("command_alone", "command_storage"), ("valkey",), warm=False),
     Workload(bulk_1k, ("produce_1k", "consume_1k")),
     Workload(bulk_100, ("produce_100", "consume_100")),
     Workload(bulk_idempotent, ("produce_idempotent",), BESIDE),

@@ -26,7 +26,10 @@ def main() -> NoReturn:
 
     from redbroker.cli import main as run
 
-    run()
+    try:
+        run()
+    finally:
+        gc.freeze()  # else, Python searches all objects for garbage before it exits
 
 
 if __name__ == "__main__":

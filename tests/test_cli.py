@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
 import pytest
+from typer.main import get_command
 
-from redbroker.cli.application import COMMANDS
+from redbroker.cli.application import COMMANDS, application
 from tests.support.command import command
 from tests.support.servers import Server
 
 
-def test_help_lists_every_command_with_a_sentence() -> None:
+def test_help_lists_every_command_with_its_own_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "400")
     result = command("--help")
     assert result.code == 0
-    for name in COMMANDS:
-        assert name in result.out
+    listed = dict(line.split(maxsplit=1) for line in result.out.partition("Commands:\n")[2].splitlines())
+    own = {
+        name: " ".join(found.help.partition("\n\n")[0].split())
+        for name, found in get_command(application([])).commands.items()
+    }
+    assert listed == own, "correct COMMANDS in redbroker/cli/application.py"
+
+
+def test_the_list_of_commands_cuts_off_no_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "60")
+    assert "..." not in command("topic", "--help").out.partition("Commands:")[2]
 
 
 @pytest.mark.parametrize("name", COMMANDS)
@@ -26,14 +38,42 @@ def test_every_command_explains_itself(name: str) -> None:
     assert "--help" in result.out
 
 
-def test_only_the_named_command_is_imported() -> None:
-    """In a process of its own. Without its modules, this one would import them again, and other tests would fail."""
-    program = (
-        "import sys; from redbroker.cli.application import application; application(['version']); print(*sys.modules)"
-    )
-    modules = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
-    assert "redbroker.cli.version" in modules
-    assert "redbroker.cli.bench" not in modules
+SLOW = {"pydantic", "rich", "redis", "structlog", "confluent_kafka", "redbroker.engine.assembly", "redbroker.cli.bench"}
+"""Modules whose import needs a large part of the time of a call. The last stands for all other commands."""
+IMPORTS = """
+import atexit, sys, typer
+before = set(sys.modules)  # older versions of typer import rich
+atexit.register(lambda: print(*set(sys.modules) - before))
+from redbroker.cli import main
+main()
+"""
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "needed"),
+    [
+        ("version", 0, set()),
+        ("--help", 0, set()),
+        ("topic create --help", 0, set()),
+        ("topic create", 2, set()),
+        ("nonsense", 2, set()),
+        ("size --per-day 5GB --keep 7d -p 3", 0, {"rich"}),
+        ("topic cr<Tab>", 0, set()),
+        ("topic list --format json", 0, {"redbroker.engine.assembly"}),
+        ("lag --format json", 0, {"redbroker.engine.assembly"}),
+        ("consume missing", 1, {"redbroker.engine.assembly"}),
+    ],
+)
+def test_a_call_imports_only_what_it_needs(valkey: Server, line: str, code: int, needed: set[str]) -> None:
+    env = os.environ | {"REDBROKER_STORAGE_URL": valkey.unix_url}
+    if (typed := line.removesuffix("<Tab>")) != line:
+        line = ""
+        env |= {"_REDBROKER_COMPLETE": "complete_bash", "COMP_WORDS": f"redbroker {typed}", "COMP_CWORD": "2"}
+    done = subprocess.run([sys.executable, "-c", IMPORTS, *line.split()], env=env, capture_output=True, text=True)
+    assert done.returncode == code, done.stderr
+    imported = set(done.stdout.splitlines()[-1].split())
+    assert "redbroker.cli.application" in imported
+    assert SLOW & imported <= needed
 
 
 @pytest.mark.parametrize(

@@ -41,10 +41,10 @@ def main(words: list[str] | None = None) -> NoReturn:
         if start := server_of(given):
             start()
         else:
-            from redbroker.cli.application import application  # typer needs longer than all of a command's own modules
+            from redbroker.cli.application import run  # typer needs longer than all of a command's own modules
 
             try:
-                application(given)(given, prog_name="redbroker", standalone_mode=True)
+                run(given)
             except SystemExit as end:
                 if end.code == 2:
                     _advise(end.__context__)

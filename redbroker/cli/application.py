@@ -1,37 +1,107 @@
-"""The typer application: all commands and their options."""
+"""The typer application: all commands and their options. A call imports only the module of its own command."""
 
 from __future__ import annotations
 
 from importlib import import_module
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand, TyperGroup
+from typer.main import get_command
 
-COMMANDS = (
-    "dev", "worker", "voter", "cluster", "topic", "produce", "consume", "group", "lag", "queue", "streams",
-    "transaction", "dlq", "user", "acl", "quota", "config", "console", "doctor", "bench", "size", "tier", "mirror",
-    "version",
-)  # fmt: skip
+from redbroker.cli.plain_values import convert_without_pydantic
+
+COMMANDS = {
+    "dev": "Run a broker with embedded storage: no Redis is needed. A second one on the same folder joins the first.",
+    "worker": "Run a worker until SIGTERM or Ctrl-C. It finishes the requests it has, then exits.",
+    "voter": "Run a voter until SIGTERM or Ctrl-C.",
+    "cluster": "Set the rules of the cluster. Create and change a cluster with voters.",
+    "topic": "Create, show, change and delete topics.",
+    "produce": "Send each line of standard input, or of a file, as a record.",
+    "consume": "Print the records of a topic: the values, also keys and headers, or one JSON object per line.",
+    "group": "Show, move and delete consumer groups.",
+    "lag": "Show how far groups are behind, in records and in time."
+    " The time is the age of the oldest uncommitted record.",
+    "queue": "Show job queues, and send their dead letters again.",
+    "streams": "Show stream applications, and delete their state.",
+    "transaction": "Show transactions, and abort those that hold up consumers.",
+    "dlq": "Show dead letters, and send them to their topics again.",
+    "user": "Create, list and delete the users that log in to workers.",
+    "acl": "Show and change what users may do.",
+    "quota": "Limit how much users, client ids and addresses may use.",
+    "config": "Show or change the configs of a group, or the broker configs that are set (see `cluster config`).",
+    "console": "Show topics, messages, groups and dead letters in a browser, until Ctrl-C."
+    " Only this machine can connect.",
+    "doctor": "Check the storage's settings: show what can be lost, and the command that fixes it.",
+    "bench": "Measure appends and reads on this storage, in a topic that is deleted afterwards.",
+    "size": "Calculate the memory, storage and costs of a topic, with and without tiered storage.",
+    "tier": "Show and check the bucket with the older records of tiered topics.",
+    "mirror": "Copy topics from Kafka with their offsets, while clients move.",
+    "version": "Show the versions of RedBroker, Python and the main libraries.",
+}
+"""The first paragraph of the help of each command. `redbroker --help` shows them without importing the commands."""
+
+HELP = ["-h", "--help"]
+WIDTH_MAX = 1_000
+"""Help is as wide as the terminal, not only 80 characters."""
+
+
+def run(words: list[str]) -> None:
+    """Run a command line. Raises `SystemExit`."""
+    root: Any = get_command(_without_commands(_Root))
+    for name, summary in COMMANDS.items():
+        root.add_command(TyperCommand(name, short_help=summary))
+    convert_without_pydantic(_params(root))
+    root(words, prog_name="redbroker")
+
+
+class _Root(TyperGroup):
+    """Has only names and summaries. It loads a command when a line names it, also for completion."""
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        if args[0] in COMMANDS:
+            loaded: Any = get_command(application(args))
+            self.add_command(_prepared(loaded.commands[args[0]]))
+        return super().resolve_command(ctx, args)
+
+
+def _prepared(command: Any) -> Any:
+    command.short_help = " ".join((command.help or "").partition("\n\n")[0].split())  # else, lists cut it off
+    convert_without_pydantic(_params(command))
+    for inner in getattr(command, "commands", {}).values():
+        _prepared(inner)
+    return command
+
+
+def _params(command: Any) -> Any:
+    """All arguments and options, also `--help`."""
+    return command.get_params(typer.Context(command, help_option_names=HELP))
 
 
 def application(words: list[str]) -> typer.Typer:
-    """The typer application. It imports only the module of the command in `words`, to start quickly."""
-    app = typer.Typer(
-        name="redbroker",
-        help="Kafka's model and wire protocol on the Redis you already run.",
-        no_args_is_help=True,
-        invoke_without_command=True,
-        pretty_exceptions_enable=False,
-        context_settings={"help_option_names": ["-h", "--help"]},
-    )
-    app.callback()(_root)
-    named = words[:1] if words and words[0] in COMMANDS else COMMANDS
-    for name in named:
+    """The application with the command that `words` begin with, or else with all commands."""
+    app = _without_commands(TyperGroup)
+    for name in words[:1] if words and words[0] in COMMANDS else COMMANDS:
         module = import_module(f"redbroker.cli.{name}")
         if hasattr(module, "app"):
             app.add_typer(module.app, name=name)
         else:
             app.command(name, cls=getattr(module, "Command", None))(module.command)
+    return app
+
+
+def _without_commands(group: type[TyperGroup]) -> typer.Typer:
+    app = typer.Typer(
+        name="redbroker",
+        cls=group,
+        help="Kafka's model and wire protocol on the Redis you already run.",
+        no_args_is_help=True,
+        invoke_without_command=True,
+        pretty_exceptions_enable=False,
+        rich_markup_mode=None,  # rich doubles the time of a call, and cuts off long flags
+        context_settings={"help_option_names": HELP, "max_content_width": WIDTH_MAX},
+    )
+    app.callback()(_root)
     return app
 
 

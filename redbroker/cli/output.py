@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -113,6 +112,8 @@ async def watch(
     read: Callable[[], Awaitable[T]], render: Callable[[T], RenderableType], every_s: float, output: Format
 ) -> NoReturn:
     """Read and print a value every `every_s` seconds: as a live page on a terminal, else one after another."""
+    import asyncio
+
     from rich.live import Live
 
     screen = console()
