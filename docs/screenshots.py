@@ -21,7 +21,10 @@ PAGES = {
     "messages": "/topics/orders?q=Chiara",
     "group": "/group?name=shipping",
     "dead-letters": "/dead-letters/orders.dlq",
+    "audit": "/audit",
 }
+CHANGES = ("acl add billing --consumer --topic orders --group billing", "quota set --user billing --fetch 20MB/s")
+"""Commands, for the audit log."""
 
 
 def main() -> None:
@@ -40,7 +43,7 @@ def main() -> None:
         )  # fmt: skip
         assert dev.stdout is not None
         url = re.findall(r"console (\S+)", dev.stdout.readline())[0]
-        environment = os.environ | {"REDBROKER_STORAGE_URL": storage}
+        environment = os.environ | {"REDBROKER_STORAGE_URL": storage, "LOGNAME": "shop"}
         shop = subprocess.Popen([sys.executable, "-m", "examples.shop"], env=environment, stderr=subprocess.DEVNULL)
         try:
             with sync_playwright() as playwright:
@@ -48,6 +51,11 @@ def main() -> None:
                 tab = browser.new_page(viewport={"width": 1180, "height": 760}, device_scale_factor=1.25)
                 tab.goto(url)  # starts the console, which then records rates and lag
                 time.sleep(SHOP_S)
+                for words in CHANGES:
+                    command = [sys.executable, "-m", "redbroker", *words.split()]
+                    subprocess.run(command, env=environment | {"LOGNAME": "ann"}, check=True, capture_output=True)
+                retention = {"config": "retention.ms", "value": "86400000"}
+                tab.request.post(f"{url}/topics/invoices/configs", form=retention, headers={"Origin": url})
                 for name, path in PAGES.items():
                     tab.goto(url + path)
                     tab.wait_for_timeout(3_000)

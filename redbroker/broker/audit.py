@@ -17,6 +17,8 @@ Commands and apps need no worker. One of the workers writes their changes later,
 A client chooses the names in its requests, so it could fill the log. After `LINES_MAX` different events, others are
 only counted until the next line with the event "omitted". One user can cause `CLIENT_LINES_MAX` of them, from all its
 addresses together.
+
+The newest lines are also stored in Redis, for the console (engine/cluster/stored_audit.py).
 """
 
 from __future__ import annotations
@@ -24,21 +26,25 @@ from __future__ import annotations
 import asyncio
 import enum
 import logging
+import time
 from collections import Counter
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
 
 import orjson
 
+from redbroker.engine.cluster.stored_audit import VALUE_CHARACTERS_MAX, Line, Part, StoredAudit
 from redbroker.errors import KafkaError
 from redbroker.metrics import Text, labelled
 from redbroker.security.changes import described
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from redbroker.broker.session import Session
     from redbroker.engine import Engine
 
-__all__ = ["Audit", "Event"]
+__all__ = ["Audit", "Event", "line_of_command", "line_of_note"]
 
 log = logging.getLogger("redbroker.audit")
 log.setLevel(logging.INFO)  # the setting log_level does not hide these lines
@@ -46,13 +52,15 @@ log.setLevel(logging.INFO)  # the setting log_level does not hide these lines
 FOLD_S = 10.0
 LINES_MAX = 1_000
 CLIENT_LINES_MAX = 100
-VALUE_CHARACTERS_MAX = 500
+EPOCH = datetime(1970, 1, 1)
 TIME_DIGITS = 13
 """Of a time in ms, until the year 2286."""
 VALUES = {"offsets", "before", "set", "unset", "partitions", "error"}
 """The fields of changes that name no resource."""
 OF_WORKERS = {"timestamp", "logger", "event", "principal", "host", "listener", "count"}
 """The fields that a worker knows itself."""
+OF_SECURITY = {"user", "acl", "quota", "field"}
+"""Each change of users, ACLs or quotas has one of these fields."""
 
 
 class Event(enum.StrEnum):
@@ -64,11 +72,14 @@ class Event(enum.StrEnum):
     CHANGED = "changed"
 
 
-class Audit:
-    """The audit log of one worker. If `allowed` is True, it also contains the requests that were allowed."""
+PARTS: dict[str, Part] = {Event.ALLOWED: Part.ALLOWED, Event.LOGIN_FAILED: Part.LOGINS}
 
-    def __init__(self, *, allowed: bool = False) -> None:
-        self.allowed = allowed
+
+class Audit:
+    """The audit log of one worker or console. If `allowed` is True, it also contains the requests that were allowed."""
+
+    def __init__(self, stored: StoredAudit | None = None, *, allowed: bool = False) -> None:
+        self._stored, self.allowed = stored, allowed
         self.counts = dict.fromkeys(Event, 0)
         self._repeated: dict[tuple[tuple[str, str], ...], tuple[int, dict[str, str]]] = {}  # since the last flush
         self._lines, self._lines_of = 0, Counter[str]()  # without changes; by `Session.holder`
@@ -92,52 +103,59 @@ class Audit:
             self._changes_of[session.holder] += 1
             few = self._changes_of[session.holder] <= CLIENT_LINES_MAX or VALUES.isdisjoint(details)
             if few and "error" not in details:
-                write(fields, 1)
+                self._write(fields, 1)
                 return
         key = tuple(item for item in fields.items() if event is not Event.CHANGED or item[0] not in VALUES)
         if key in self._repeated:
             self._repeated[key] = self._repeated[key][0] + 1, fields
             return
-        write(fields, 1)
+        self._write(fields, 1)
         self._repeated[key] = 0, fields
         if event is not Event.CHANGED:
             self._lines += 1
             self._lines_of[session.holder] += 1
+
+    async def store(self) -> None:
+        """Store the lines for the console, if they have a place, until this is cancelled. Then store the last ones."""
+        if self._stored is None:
+            return
+        try:
+            await self._stored.run()
+        finally:
+            self.flush()
+            await self._stored.finish()
 
     async def log_commands(self, engine: Engine) -> None:
         """Write what commands and apps have changed, as soon as this worker or another one can. Never returns."""
         while True:
             try:
                 while changes := await engine.security.take_changes():
-                    for author, table, *more in changes:
-                        self._write_command(author, table, *more[:4])  # a newer version may add more
+                    await self._write_taken(map(line_of_command, changes), Part.SECURITY)
                 while notes := await engine.changes.take():
-                    for note in notes:
-                        self._write_note(note)
+                    await self._write_taken(map(line_of_note, notes), Part.COMMANDS)
             except KafkaError:
                 await asyncio.sleep(FOLD_S)
             else:
                 await engine.changes.wait()
 
-    def _write_note(self, note: bytes) -> None:
-        """Write what a command or an app has noted. It cannot pretend to be a client: only workers name `principal`."""
-        self.counts[Event.CHANGED] += 1
-        time_ms, _, text = note.partition(b" ")
-        try:
-            details = {str(name): str(value) for name, value in orjson.loads(text).items() if name not in OF_WORKERS}
-        except (ValueError, AttributeError, RecursionError):
-            details = {"change": "unreadable", "note": note.decode(errors="replace")}
-        write({"event": Event.CHANGED, **shortened(details)}, 1, time_ms.decode(errors="replace"))
+    async def _write_taken(self, lines: Iterable[Line], part: Part) -> None:
+        """Write lines, and store them now: the next `take` removes their notes."""
+        for line in lines:
+            self.counts[Event.CHANGED] += 1
+            self._write_line(line, part)
+        if self._stored is not None:
+            await self._stored.send()
 
-    def _write_command(
-        self, author: str, table: str | int, field: str = "", value: str | None = None, time_ms: str = ""
-    ) -> None:
-        self.counts[Event.CHANGED] += 1
-        if isinstance(table, int):  # `field` is the time
-            details, count, time_ms = {"change": "other fields, which are omitted"}, table, field
-        else:
-            details, count = described(table, field, value), 1
-        write({"event": Event.CHANGED, "author": author, "api": "command", **shortened(details)}, count, time_ms)
+    def _write(self, fields: dict[str, str], count: int) -> None:
+        self._write_line(Line(time_of(""), count, fields), part_of(fields))
+
+    def _write_line(self, line: Line, part: Part) -> None:
+        """Write one line. JSON escapes control characters, so no name can begin a new line."""
+        timestamp = (EPOCH + timedelta(milliseconds=line.time_ms)).isoformat(timespec="milliseconds") + "Z"
+        written = {"timestamp": timestamp, "logger": log.name, **line.fields, "count": line.repeats}
+        log.info("%s", orjson.dumps(written).decode())
+        if self._stored is not None:
+            self._stored.add(part, line)
 
     def omits(self, event: Event, session: Session) -> bool:
         """Return True if this client has caused too many events, and count this one.
@@ -158,9 +176,9 @@ class Audit:
             self._timer = None
         for count, fields in self._repeated.values():
             if count:
-                write(fields, count)
+                self._write(fields, count)
         if self._omitted:
-            write({"event": "omitted"}, self._omitted)
+            self._write({"event": "omitted"}, self._omitted)
         self._repeated.clear()
         self._lines_of.clear()
         self._changes_of.clear()
@@ -177,13 +195,36 @@ def shortened(details: dict[str, str]) -> dict[str, str]:
     return {name: value[:VALUE_CHARACTERS_MAX] for name, value in details.items()}
 
 
-def write(fields: dict[str, str], count: int, time_ms: str = "") -> None:
-    """Write one line. JSON escapes control characters, so no name can begin a new line.
+def part_of(fields: dict[str, str]) -> Part:
+    """Return where the event of a client is stored."""
+    if fields["event"] != Event.CHANGED:
+        return PARTS.get(fields["event"], Part.DENIED)
+    if not OF_SECURITY.isdisjoint(fields):
+        return Part.SECURITY
+    return Part.OFFSETS if fields.get("change") == "move offsets" and fields.get("api") != "console" else Part.CLIENTS
 
-    `time_ms` is when it happened, if that was not now.
-    """
-    known = len(time_ms) == TIME_DIGITS and time_ms.isdecimal()
-    time = datetime.fromtimestamp(int(time_ms) / 1_000, UTC) if known else datetime.now(UTC)
-    timestamp = time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    line = {"timestamp": timestamp, "logger": log.name, **fields, "count": count}
-    log.info("%s", orjson.dumps(line).decode())
+
+def line_of_note(note: bytes) -> Line:
+    """Return what a command or an app has noted. It cannot pretend to be a client: only workers name `principal`."""
+    time_ms, _, text = note.partition(b" ")
+    try:
+        details = {str(name): str(value) for name, value in orjson.loads(text).items() if name not in OF_WORKERS}
+    except (ValueError, AttributeError, RecursionError):
+        details = {"change": "unreadable", "note": note.decode(errors="replace")}
+    return Line(time_of(time_ms.decode(errors="replace")), 1, {"event": Event.CHANGED, **shortened(details)})
+
+
+def line_of_command(change: list[Any]) -> Line:
+    """Return how a command has changed users, ACLs or quotas; see `Security.take_changes`."""
+    author, table, field, value, time_ms, *_ = *change, "", "", ""  # older versions have less, newer ones may add more
+    if isinstance(table, int):  # `field` is the time
+        details, count, time_ms = {"change": "other fields, which are omitted"}, table, field
+    else:
+        details, count = described(table, field, value), 1
+    fields = {"event": Event.CHANGED, "author": author, "api": "command", **shortened(details)}
+    return Line(time_of(time_ms), count, fields)
+
+
+def time_of(noted: str) -> int:
+    """Return the time of a note in ms, or the present one if it has none."""
+    return int(noted) if len(noted) == TIME_DIGITS and noted.isdecimal() else time.time_ns() // 1_000_000

@@ -69,7 +69,7 @@ class Broker:
         self.fetch_sessions = fetch_sessions
         self.share_sessions = ShareSessions(engine, settings.share_sessions_max)
         self.authorizer = authorizer
-        self.audit = Audit(allowed=settings.audit_allowed_requests)
+        self.audit = Audit(engine.stored_audit, allowed=settings.audit_allowed_requests)
         self.client_certificates: ClientCertificates | None = None  # set if a listener asks for them
         self.metrics = Metrics(settings.metrics_topics_max)
         self.leader_epochs = LeaderEpochs(engine)

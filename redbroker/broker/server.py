@@ -130,6 +130,7 @@ class Server:
                 tasks.start_soon(self._check_connections)
                 tasks.start_soon(self.engine.security.run)
                 tasks.start_soon(self.engine.tier.run)
+                tasks.start_soon(self.broker.audit.store)
                 tasks.start_soon(self.broker.audit.log_commands, self.engine)
                 tasks.start_soon(self.broker.quotas.run)
                 if logins:

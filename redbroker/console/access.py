@@ -125,8 +125,8 @@ class Access:
     With a `secret`, all requests come from a worker, which names the visitor. Without, who can connect has all rights.
     """
 
-    def __init__(self, engine: Engine, *, may_change: bool, secret: str = "") -> None:
-        self._may_change, self._secret, self._audit = may_change, secret.encode(), Audit()
+    def __init__(self, engine: Engine, *, may_change: bool, secret: str = "", audit: Audit | None = None) -> None:
+        self._may_change, self._secret, self._audit = may_change, secret.encode(), audit or Audit()
         self._authorizer = authorizer_for(engine, engine.settings) if secret else Authorizer()
         self.hosts = advertised_hosts(engine.settings)
         """Names of this machine that clients know."""

@@ -12,6 +12,7 @@ from starlette.routing import Mount
 
 from redbroker.broker.http.prefix import Prefixed
 from redbroker.console import (
+    audit,
     charts,
     dead_letters,
     find,
@@ -59,8 +60,8 @@ NO_STORE = (b"cache-control", b"no-store")
 NO_MEMORY = "This page needs more memory than the console may use; fix: show fewer or smaller messages."
 
 PARTS = (
-    charts, dead_letters, find, group_changes, groups, keys, message, messages, overview, produce, queues, resending,
-    topic, topic_changes, topics,
+    audit, charts, dead_letters, find, group_changes, groups, keys, message, messages, overview, produce, queues,
+    resending, topic, topic_changes, topics,
 )  # fmt: skip
 
 

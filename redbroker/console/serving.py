@@ -13,6 +13,7 @@ import anyio
 import uvicorn
 from starlette.responses import PlainTextResponse
 
+from redbroker.broker.audit import Audit
 from redbroker.client.connection import Connection
 from redbroker.console.access import Access
 from redbroker.console.app import application
@@ -126,11 +127,13 @@ async def open_application(settings: Settings, *, may_change: bool, secret: str 
     async with connection:
         engine = connection.engine
         engine.changes.author = ""  # the console names the visitor in its own audit log
-        access = Access(engine, may_change=may_change, secret=secret)
+        audit = Audit(engine.stored_audit)
+        access = Access(engine, may_change=may_change, secret=secret, audit=audit)
         history, checkup = History(engine), Checkup(settings)
         if secret:
             await engine.security.load()
         async with anyio.create_task_group() as tasks:
+            tasks.start_soon(audit.store)
             tasks.start_soon(history.run)
             tasks.start_soon(checkup.run)
             if secret:

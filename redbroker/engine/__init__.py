@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from redbroker.engine.cluster.producer_ids import ProducerIds
     from redbroker.engine.cluster.security import Security
     from redbroker.engine.cluster.status import ClusterStatus
+    from redbroker.engine.cluster.stored_audit import StoredAudit
     from redbroker.engine.cluster.topics import Topics
     from redbroker.engine.cluster.workers import Workers
     from redbroker.engine.groups.groups import Groups
@@ -72,6 +73,7 @@ class Engine:
     workers: Workers
     security: Security
     changes: Changes
+    stored_audit: StoredAudit
     durability: Durability
     own_rules: OwnRules
     groups: Groups

@@ -17,6 +17,7 @@ from redbroker.engine.cluster.pressure import Pressure
 from redbroker.engine.cluster.producer_ids import ProducerIds
 from redbroker.engine.cluster.security import Security
 from redbroker.engine.cluster.status import ClusterStatus
+from redbroker.engine.cluster.stored_audit import StoredAudit
 from redbroker.engine.cluster.topics import Topics
 from redbroker.engine.cluster.workers import Workers
 from redbroker.engine.groups.groups import Groups
@@ -187,6 +188,7 @@ async def assemble(
         workers=workers,
         security=security,
         changes=changes,
+        stored_audit=StoredAudit(storage, SecurityKeys(settings.key_prefix)),
         durability=durability,
         groups=groups,
         offsets=offsets,

@@ -198,6 +198,10 @@ Security: rb-security:{meta}:…, in the same slot, but without a match for the 
     secret         string   32 random bytes in hex, the same for all workers
     versions       hash     `security`: the time of the last change, always growing
     unlogged, taken         as above, for changes of users, ACLs and quotas
+    audit_security, audit_clients, audit_commands, audit_offsets, audit_denied, audit_logins, audit_allowed
+                   stream   the parts of the audit log that the console shows, see cluster/stored_audit.py:
+                            <1 + bytes before it>-0   bytes <its memory>   line <JSON [time, count, fields]>
+    audit_writers  zset     "<process> <part>", scored by the number of the last batch that it has stored
 
 
 Topic names consist of `[A-Za-z0-9._-]`. Group names can contain anything but NUL. Their keys still differ: the hash tag
@@ -412,9 +416,12 @@ class MetaKeys:
 
 
 class SecurityKeys:
-    """The keys of users, ACLs and quotas."""
+    """The keys of users, ACLs, quotas and the audit log."""
 
-    __slots__ = ("acls", "quotas", "secret", "taken", "unlogged", "users", "versions")
+    __slots__ = (
+        "acls", "audit_allowed", "audit_clients", "audit_commands", "audit_denied", "audit_logins", "audit_offsets",
+        "audit_security", "audit_writers", "quotas", "secret", "taken", "unlogged", "users", "versions",
+    )  # fmt: skip
 
     def __init__(self, prefix: str) -> None:
         stem = f"{prefix}-security:{{meta}}:"
@@ -422,6 +429,14 @@ class SecurityKeys:
         self.acls = f"{stem}acls".encode()
         self.quotas = f"{stem}quotas".encode()
         self.secret = f"{stem}secret".encode()
+        self.audit_security = f"{stem}audit_security".encode()
+        self.audit_clients = f"{stem}audit_clients".encode()
+        self.audit_commands = f"{stem}audit_commands".encode()
+        self.audit_offsets = f"{stem}audit_offsets".encode()
+        self.audit_denied = f"{stem}audit_denied".encode()
+        self.audit_logins = f"{stem}audit_logins".encode()
+        self.audit_allowed = f"{stem}audit_allowed".encode()
+        self.audit_writers = f"{stem}audit_writers".encode()
         self.unlogged = f"{stem}unlogged".encode()
         self.taken = f"{stem}taken".encode()
         self.versions = f"{stem}versions".encode()

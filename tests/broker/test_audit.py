@@ -25,12 +25,15 @@ from redbroker.broker.session import Session
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.cluster import security
+from redbroker.engine.cluster.stored_audit import Part
 from redbroker.engine.groups.offsets import Commit
-from redbroker.engine.keys import MetaKeys
+from redbroker.engine.keys import MetaKeys, SecurityKeys
+from redbroker.engine.redis.rights import acl_rules
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.metrics import Text
 from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
 from redbroker.security.quotas import PRODUCER_BYTES, QuotaEntity, pack_quotas
+from tests.support.failures import paused
 from tests.support.waiting import until
 from tests.support.worker import DirectWorker, only
 
@@ -153,6 +156,31 @@ async def test_one_worker_logs_what_commands_have_changed(
         assert ("other fields, which are omitted", "4997") in many
         await command.changes.record("delete topic", topic="orders", principal="User:admin", count=7)
         assert await logged(1) == [("delete topic", "orders", "1")], "only a worker names a client"
+
+
+async def test_a_worker_that_cannot_store_its_lines_continues_and_stores_them_later(valkey: Any, lines: Any) -> None:
+    keys = " ".join(f"~rb-security:{{meta}}:{name}" for name in SecurityKeys.__slots__ if "audit" not in name)
+    rules = acl_rules("rb", worker=True).replace("~rb-security:*", keys)
+    valkey.command("ACL", "SETUSER", "narrow", ">secret", *rules.split())
+    settings = Settings(storage_url=valkey.url.replace("//", "//narrow:secret@"), port=0)
+    found: list[dict[str, Any]] = []
+    try:
+        async with Engine.open(settings) as engine, serving(engine, settings) as server:
+            stored, engine.changes.author = engine.stored_audit, "root@ops-1"
+            await engine.changes.record("delete topic", topic="orders")
+            await until(lambda: found.extend(lines()) or len(found) == 1)
+            await engine.changes.record("delete topic", topic="returns")
+            await until(lambda: found.extend(lines()) or len(found) == 2)
+            await until(lambda: "may not use a key" in stored.problem)
+            with paused(valkey):
+                server.broker.audit.record(Event.DENIED, ALICE, api="Fetch")
+                assert [line["event"] for line in lines()] == ["denied"]
+            valkey.command("ACL", "SETUSER", "narrow", "~rb-security:*")
+            await until(lambda: not stored.waiting)
+            assert [line.fields["topic"] for line in (await stored.read(Part.COMMANDS))[0]] == ["orders", "returns"]
+            assert len((await stored.read(Part.DENIED))[0]) == 1
+    finally:
+        valkey.command("ACL", "DELUSER", "narrow")
 
 
 async def test_a_damaged_note_stops_no_worker(valkey: Any, lines: Any) -> None:

@@ -117,6 +117,7 @@ class RawEngine:
         self.cluster_id = "raw"
         self.workers = RawWorkers()
         self.security = self.changes = RawSecurity()
+        self.stored_audit = None
         self.topics = SimpleNamespace(configs=SimpleNamespace(broker={}), losses=0)
         self.groups = SimpleNamespace(rebalances={}, limit_patterns=lambda visible: None)
         self.transactions = SimpleNamespace(ended={})

@@ -108,7 +108,7 @@ for (const field of document.querySelectorAll("[data-moment]")) {
   if (stored) field.value = at + local(new Date(stored)).slice(0, 19);
   field.form.addEventListener("formdata", ({ formData }) => {
     const [, at, typed] = field.value.match(/^(@?)(\d{4}-\d\d-\d\d(?:[ T][\d:.]+)?)$/) ?? [];
-    const moment = new Date(typed?.replace(" ", "T"));
+    const moment = new Date(typed?.length === 10 ? `${typed}T00:00` : typed?.replace(" ", "T"));  // a date alone would be UTC
     if (!isNaN(moment)) formData.set(field.name, at + moment.toISOString());
   });
 }

@@ -8,7 +8,8 @@ note in Redis, and one of the workers takes it, now or later:
 The scripts that change topics and configs store the `note` themselves, so each change has one. After other changes,
 `record` stores it.
 
-Users, ACLs and quotas have a list of their own (`security.py`), which apps cannot read.
+Users, ACLs and quotas have a list of their own (`security.py`), which apps cannot read. The console shows notes
+that wait, but leaves them for a worker.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ log = logging.getLogger(__name__)
 UNLOGGED_MAX = 10_000
 """So many changes wait until a worker runs and writes them to its audit log. Older ones are dropped."""
 TAKEN_MAX = 100
+READ_MAX = 1_000
 TAKEN_TIMEOUT_MS = 30_000
 """A worker that has not written the changes by then was killed."""
 DETAIL_CHARACTERS_MAX = 500
@@ -66,6 +68,20 @@ class Unlogged:
         taken = list(await self._storage.run(script("take_changes"), self._keys, args))
         self._calls += 1  # after an error, the next call returns what this one may have taken
         return taken
+
+    async def waiting(self) -> list[bytes]:
+        """Return the changes that wait, or that a worker is writing, the oldest first. Some may be there twice."""
+        unlogged, taken = self._keys
+        found: list[bytes] = []
+        for read in range(0, UNLOGGED_MAX, READ_MAX):  # from the end: workers remove the first ones meanwhile
+            more = await self._storage.call(unlogged, "LRANGE", unlogged, -read - READ_MAX, -read - 1)
+            found[:0] = more
+            if len(more) < READ_MAX:
+                break
+        for value in await self._storage.call(taken, "HVALS", taken):
+            with contextlib.suppress(ValueError, TypeError, LookupError):  # apps can write anything here
+                found[:0] = [str(each).encode() for each in orjson.loads(value)["changes"]]
+        return found
 
 
 class Changes:
@@ -121,6 +137,10 @@ class Changes:
     async def take(self) -> list[bytes]:
         """Return some notes, as JSON; see `Unlogged`."""
         return await self._unlogged.take()
+
+    async def waiting(self) -> list[bytes]:
+        """Return the notes that no worker has written yet."""
+        return await self._unlogged.waiting()
 
     def changed(self) -> None:
         """End `wait`, because there are new notes."""

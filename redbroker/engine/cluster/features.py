@@ -19,7 +19,9 @@ FEATURES: Levels = (("group.version", 1), ("share.version", 2), ("transaction.ve
 """
 FOLLOWS_RULES = "redbroker.rules"
 """Not a feature of Kafka: the worker uses the rules of the cluster. Older ones use only their settings."""
-ANNOUNCED: Levels = tuple(sorted((*FEATURES, (FOLLOWS_RULES, 1), (FEATURE, LEVEL))))
+STORES_AUDIT = "redbroker.audit"
+"""Not a feature of Kafka: the worker stores its audit log for the console. Older ones only write it."""
+ANNOUNCED: Levels = tuple(sorted((*FEATURES, (FOLLOWS_RULES, 1), (STORES_AUDIT, 1), (FEATURE, LEVEL))))
 """What each worker announces. For the last one, see level.py."""
 UNANNOUNCED: Levels = (("group.version", 1),)
 """The levels of workers that announce none, because their version is older."""

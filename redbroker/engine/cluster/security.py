@@ -109,6 +109,10 @@ class Security:
         """
         return [orjson.loads(each) for each in await self._unlogged.take()]
 
+    async def waiting_changes(self) -> list[list[Any]]:
+        """Return all of these changes, and leave them for a worker."""
+        return [orjson.loads(each) for each in await self._unlogged.waiting()]
+
     def changed(self) -> None:
         """Reload soon, because another process has changed something."""
         self._changed.set()
