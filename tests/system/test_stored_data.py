@@ -18,7 +18,7 @@ from redbroker.engine.quorum.voter_file import Member, VoterFile
 from redbroker.machines.quorum.state import QuorumState
 from tests.support.command import command
 from tests.support.servers import Server, redis_binary
-from tests.system.stored.cluster import GROUPS, TOPICS, a_worker, until_forgotten
+from tests.system.stored.cluster import GROUPS, TOPICS, a_worker, read_audit, until_forgotten
 from tests.system.stored.fixture import FIXTURES, a_folder, commands_of, finish, read, unpack
 
 pytestmark = pytest.mark.system
@@ -75,6 +75,16 @@ def test_everything_is_there_and_continues(archive: Path, server: Server) -> Non
                 finish(worker, server.url, has_all=facts["has_all"]),
             ):
                 assert not differences({name: facts[name] for name in now}, now)
+
+
+@releases(RELEASES[-1])
+def test_the_audit_log_is_there(archive: Path, server: Server) -> None:
+    with a_folder() as folder:
+        facts = unpack(archive, folder)
+        if "audit" not in facts:
+            pytest.skip("it stored no audit log")
+        load(folder, server)
+    assert not differences(facts["audit"], read_audit(server.url))
 
 
 @releases(RELEASES[-1])

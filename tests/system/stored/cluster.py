@@ -5,6 +5,7 @@ Released versions have run this module to write a fixture, and every later one r
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import json
 import os
@@ -16,7 +17,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from confluent_kafka import (
     ConsumerGroupTopicPartitions,
     IsolationLevel,
     KafkaError,
+    KafkaException,
     Producer,
     TopicCollection,
     TopicPartition,
@@ -38,6 +40,7 @@ from examples.processes import Process
 
 HAS_ALL = "Job" in dir(redbroker)
 """Whether it is f633b629 or later. Its predecessors have no transactions, users, tiered topics, queues and streams."""
+HAS_AUDIT = HAS_ALL and find_spec("redbroker.engine.cluster.stored_audit") is not None
 KEPT_MS = 30 * 365 * 86_400_000
 """By default, offsets and producers would expire while a fixture lies in the repository. They still expire if a later
 version reads their time as 0, or in another unit.
@@ -156,6 +159,8 @@ def fill(worker: Process, storage: str) -> None:
     if HAS_ALL:
         fill_transactions(address)
         fill_security(admin, storage)
+    if HAS_AUDIT:
+        fill_audit(worker, storage)
 
 
 def fill_logs(address: str, admin: Any) -> None:
@@ -279,6 +284,25 @@ def fill_security(admin: Any, storage: str) -> None:
     for quota in ("--user ann --client-id * --produce 1MB/s", "--ip * --connections 1000"):
         words = [sys.executable, "-m", "redbroker", "quota", "set", *quota.split(), "--storage", storage]
         subprocess.run(words, check=True, capture_output=True)
+
+
+def fill_audit(worker: Process, storage: str) -> None:
+    """A denied request, a failed login, and a change by a command. The audit log has all other changes already."""
+    with suppress(KafkaException):
+        done(as_ann(worker, PASSWORD).delete_topics(["orders"]))
+    rejected = as_ann(worker, "wrong")
+    words = [sys.executable, "-m", "redbroker", "topic", "create", "audited", "--storage", storage]
+    subprocess.run(words, check=True, capture_output=True)
+    until(lambda: rejected.poll(0) >= 0 and len(read_audit(storage)) == 6)  # all parts but that of allowed requests
+
+
+def as_ann(worker: Process, password: str) -> Any:
+    """A client that logs in."""
+    [login] = re.findall(r"(\S+) \(login,", worker.ready_line)
+    credentials = {"sasl_username": "ann", "sasl_password": password}
+    return kafka.AdminClient(
+        client(login, security_protocol="SASL_PLAINTEXT", sasl_mechanism="SCRAM-SHA-256", **credentials)
+    )
 
 
 def until_tiered(storage: str) -> None:
@@ -425,11 +449,7 @@ def read_groups(admin: Any) -> dict[str, Any]:
 
 def read_security(worker: Process, admin: Any) -> dict[str, Any]:
     """Rights, quotas, and what the user sees after a login."""
-    [login] = re.findall(r"(\S+) \(login,", worker.ready_line)
-    credentials = {"sasl_username": "ann", "sasl_password": PASSWORD}
-    ann = kafka.AdminClient(
-        client(login, security_protocol="SASL_PLAINTEXT", sasl_mechanism="SCRAM-SHA-256", **credentials)
-    )
+    ann = as_ann(worker, PASSWORD)
     every = kafka.AclBindingFilter(
         kafka.ResourceType.ANY, None, kafka.ResourcePatternType.ANY, None, None, kafka.AclOperation.ANY,
         kafka.AclPermissionType.ANY,
@@ -442,6 +462,20 @@ def read_security(worker: Process, admin: Any) -> dict[str, Any]:
         "acls": sorted(map(str, admin.describe_acls(every).result(WAIT_S))),
         "quotas": str(ask(worker.address, 48, 0, bytes(5))),  # DescribeClientQuotas: all
     }
+
+
+def read_audit(storage: str) -> dict[str, Any]:
+    """The lines of each part of the audit log that has some. Workers add lines, so read them before one starts."""
+    from redbroker.config import Settings
+    from redbroker.engine import Engine
+    from redbroker.engine.cluster.stored_audit import Part
+
+    async def read_parts() -> dict[str, Any]:
+        async with Engine.open(Settings(storage_url=storage)) as engine:
+            parts = {str(part): (await engine.stored_audit.read(part))[0] for part in Part}
+            return {name: [list(line) for line in lines] for name, lines in parts.items() if lines}
+
+    return asyncio.run(read_parts())
 
 
 # --- continue -------------------------------------------------------------------------------------------------------

@@ -62,8 +62,9 @@ def make(archive: Path) -> None:
         with tarfile.open(archive, "w:xz") as packed:
             for part in folder.iterdir():
                 packed.add(part, part.name)
+            audit = {"audit": cluster.read_audit(storage)} if cluster.HAS_AUDIT else {}
             with cluster.a_worker(storage, bucket) as worker:
-                facts = read(worker, has_all=has_all) | finish(worker, storage, has_all=has_all)
+                facts = audit | read(worker, has_all=has_all) | finish(worker, storage, has_all=has_all)
             (folder / "facts.json").write_text(json.dumps({"folder": str(folder), "has_all": has_all, **facts}))
             packed.add(folder / "facts.json", "facts.json")
 
