@@ -13,6 +13,9 @@ from redbroker.console import history
 from tests.support.console import Site, running_console
 from tests.support.servers import Server
 
+BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+"""The first has no windows. The others need a second of processor time for the window of each test."""
+
 
 @pytest.fixture
 def site(valkey: Server) -> Iterator[Site]:
@@ -31,7 +34,7 @@ def guarded(valkey: Server) -> Iterator[Site]:
 @pytest.fixture(scope="session")
 def shared_chromium() -> Iterator[Any]:
     """The browser of all tests in this process, and the event loop of Playwright. Its start takes seconds."""
-    program = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+    program = next(filter(None, map(shutil.which, BROWSERS)), None)
     if program is None:
         pytest.skip("no Chromium on this machine")
     from playwright.sync_api import sync_playwright
