@@ -96,8 +96,11 @@ class Line(NamedTuple):
 
 
 def memory(packed: bytes) -> int:
-    """Return the most bytes that Redis needs for a line. Its allocator rounds sizes up by at most a quarter."""
-    return len(packed) * 5 // 4 + 64
+    """Return the most bytes that Redis needs for a line.
+
+    Its allocator rounds sizes up by at most a quarter, and a line of 2 KiB needs as much again for the stream's index.
+    """
+    return len(packed) * 3 // 2 + 64
 
 
 class _Queue:

@@ -37,8 +37,23 @@ async def numbers(engine: Engine, part: Part) -> list[int]:
     return [each.time_ms for each in (await engine.stored_audit.read(part))[0]]
 
 
-@pytest.mark.parametrize("size", [0, 150, 1_000, 2_050, 4_100])
-async def test_a_part_never_needs_more_memory_than_its_limit(engine: Engine, valkey: Server, size: int) -> None:
+@pytest.fixture(params=["valkey", "redis7"])
+def server(request: pytest.FixtureRequest) -> Server:
+    """They have different allocators."""
+    found: Server = request.getfixturevalue(request.param)
+    return found
+
+
+async def test_a_part_never_needs_more_memory_than_its_limit(server: Server) -> None:
+    """Lines of a little more than 2 KiB need most."""
+    async with Engine.open(Settings(storage_url=server.url)) as engine:
+        for size in (0, 150, 1_300, 1_960, 2_000, 2_500, 4_100):
+            server.command("DEL", KEYS.audit_logins, KEYS.audit_clients)
+            await flood(engine, server, size)
+
+
+async def flood(engine: Engine, server: Server, size: int) -> None:
+    """Store twice as many lines of this size as a part has room for."""
     stored, limit = engine.stored_audit, BYTES_MAX[Part.LOGINS]
     stored.add(Part.CLIENTS, line(7))
     count = 2 * limit // memory(line(10_000, size).pack())
@@ -47,7 +62,7 @@ async def test_a_part_never_needs_more_memory_than_its_limit(engine: Engine, val
         if number % 20 == 0:
             assert await stored.send()
     assert await stored.send()
-    assert limit / 4 < valkey.command("MEMORY", "USAGE", KEYS.audit_logins, "SAMPLES", 0) <= limit
+    assert limit / 4 < server.command("MEMORY", "USAGE", KEYS.audit_logins, "SAMPLES", 0) <= limit
     lines, removed = await stored.read(Part.LOGINS)
     assert removed
     assert [each.time_ms for each in lines] == list(range(10_000 + count - count // 2, 10_000 + count))
