@@ -288,9 +288,9 @@ def fill_security(admin: Any, storage: str) -> None:
 
 def fill_audit(worker: Process, storage: str) -> None:
     """A denied request, a failed login, and a change by a command. The audit log has all other changes already."""
+    ann, rejected = as_ann(worker, PASSWORD), as_ann(worker, "wrong")
     with suppress(KafkaException):
-        done(as_ann(worker, PASSWORD).delete_topics(["orders"]))
-    rejected = as_ann(worker, "wrong")
+        done(ann.delete_topics(["orders"]))
     words = [sys.executable, "-m", "redbroker", "topic", "create", "audited", "--storage", storage]
     subprocess.run(words, check=True, capture_output=True)
     until(lambda: rejected.poll(0) >= 0 and len(read_audit(storage)) == 6)  # all parts but that of allowed requests
