@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import os
 import re
+import secrets
+import shlex
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
+from typing import Any
 
 IMAGES = Path(__file__).parent / "images"
 SHOP_S = 75
@@ -25,6 +28,36 @@ PAGES = {
 }
 CHANGES = ("acl add billing --consumer --topic orders --group billing", "quota set --user billing --fetch 20MB/s")
 """Commands, for the audit log."""
+TEAM = (
+    "user create operator --password-file -",
+    "user create team-a --password-file -",
+    "acl add team-a -o all --topic team-a.* --group team-a.*",
+    "acl add * -o read --topic public",
+    "quota set --user team-a --produce 10MB/s",
+    "quota set --user * --fetch 20MB/s",
+)
+
+
+def picture_of_a_user(browser: Any, environment: dict[str, str]) -> None:
+    """Run a worker that requires a login, and save the page of a user as its operator sees it."""
+    redbroker, password = [sys.executable, "-m", "redbroker"], secrets.token_hex()
+    for line in TEAM:
+        subprocess.run([*redbroker, *shlex.split(line)], env=environment, input=password.encode(), check=True)
+    settings = {"REDBROKER_HTTP_PORT": "0", "REDBROKER_CONSOLE": "write", "REDBROKER_SUPER_USERS": "operator"}
+    command = [*redbroker, "worker", "--listener", "public=sasl_plaintext://127.0.0.1:0"]
+    with subprocess.Popen(command, env=environment | settings, stdout=subprocess.PIPE, text=True) as worker:
+        try:
+            assert worker.stdout is not None
+            address = re.findall(r"http (127[\d.:]+)", worker.stdout.readline())[0]
+            tab = browser.new_page(
+                viewport={"width": 1180, "height": 700}, device_scale_factor=1.25,
+                http_credentials={"username": "operator", "password": password},
+            )  # fmt: skip
+            tab.goto(f"http://{address}/access/user?name=team-a")
+            tab.wait_for_selector("#quotas")
+            tab.screenshot(path=IMAGES / "console-user.png")
+        finally:
+            worker.terminate()
 
 
 def main() -> None:
@@ -60,6 +93,7 @@ def main() -> None:
                     tab.goto(url + path)
                     tab.wait_for_timeout(3_000)
                     tab.screenshot(path=IMAGES / f"console-{name}.png")
+                picture_of_a_user(browser, environment)
                 browser.close()
         finally:
             for process in (shop, dev):

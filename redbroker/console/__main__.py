@@ -45,7 +45,9 @@ async def main() -> None:
         tasks.start_soon(_cancel_after_input, tasks.cancel_scope)
         tasks.start_soon(_end_if_busy)
         listener = socket.socket(fileno=int(sys.argv[1]))
-        await serve(listener, settings, may_change=given["may_change"], secret=given["secret"], idle_s=IDLE_S)
+        await serve(
+            listener, settings, may_change=given["may_change"], secret=given["secret"], idle_s=IDLE_S, of_worker=True
+        )
         tasks.cancel_scope.cancel()
 
 

@@ -2,18 +2,21 @@
 
 The rights are those of Kafka's requests: a user sees the same topics as with a Kafka client. Changes also need the
 setting `console = write`.
+
+Users, ACLs and quotas decide about the Kafka port. So only a visitor who could change them there can change them here.
+Others have a `barrier`, whatever their rights are.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from hmac import compare_digest
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 from urllib.parse import quote, unquote
 
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, Right, authorizer_for
-from redbroker.broker.listeners import advertised_hosts
+from redbroker.broker.listeners import advertised_hosts, checks_acls, named_listeners
 from redbroker.broker.session import ANONYMOUS, Session
 from redbroker.errors import KafkaError, UsageError, without_servers
 from redbroker.security.addresses import is_loopback
@@ -32,6 +35,16 @@ SECRET, PRINCIPAL, HOST = b"x-redbroker-secret", b"x-redbroker-principal", b"x-r
 
 Only the worker knows the secret. So other programs on this machine cannot name a visitor.
 """
+KAFKA_LOGIN = b"x-redbroker-kafka-login"
+"""Another one: 1 if the Kafka port accepts the same login."""
+FORWARDED = ("forwarded", "x-forwarded-for", "x-forwarded-prefix", "x-real-ip")
+"""Headers of reverse proxies. Their visitors may not be able to connect to the Kafka port."""
+
+NEEDS_KAFKA_LOGIN = "To change users, ACLs and quotas, log in with a user that the Kafka port accepts, too."
+NEEDS_WORKER = (
+    "This console has no login, so it does not change users, ACLs and quotas. Use the console of a worker, or the"
+    " commands redbroker user, acl and quota."
+)
 
 
 @dataclass
@@ -43,6 +56,8 @@ class Visitor:
     audit: Audit
     may_change: bool
     """True if the console allows changes at all."""
+    barrier: str = ""
+    """Why the visitor cannot change users, ACLs and quotas, even with the right; or an empty text."""
     logged: bool = False
     """True if this request has written a change to the audit log."""
 
@@ -64,6 +79,20 @@ class Visitor:
     def sees_cluster(self) -> bool:
         """True if the visitor may know the workers and Redis servers."""
         return self.allows(Right.DESCRIBE_CLUSTER, CLUSTER_NAME)
+
+    @property
+    def sees_quotas(self) -> bool:
+        """True if the visitor may know the quotas. Users and ACLs need `sees_cluster`."""
+        return self.allows(Right.DESCRIBE_CONFIGS_CLUSTER, CLUSTER_NAME)
+
+    @property
+    def sees_transactions(self) -> bool:
+        """True if there can be a transactional id that the visitor may know."""
+        return self.authorizer.allows_any(self.session, Right.DESCRIBE_TRANSACTIONAL_ID)
+
+    def sees_transaction(self, name: str) -> bool:
+        """Return True if the visitor may know the transactional id."""
+        return self.allows(Right.DESCRIBE_TRANSACTIONAL_ID, name)
 
     def sees_topic(self, name: str) -> bool:
         """Return True if the visitor may know the topic."""
@@ -89,15 +118,22 @@ class Visitor:
         """Return True if the visitor may change the resource in the console."""
         return self.may_change and self.allows(right, name)
 
+    def manages(self, right: Right) -> bool:
+        """Return True if the visitor may change users, ACLs or quotas that need this right on the cluster."""
+        return not self.barrier and self.changes(right, CLUSTER_NAME)
+
     def require(self, right: Right, name: str) -> None:
         """Raise the error that Kafka clients get without this right."""
-        if self.allows(right, name):
-            return
+        if not self.allows(right, name):
+            rule = self.authorizer.reason(self.session, right, name)
+            self.deny(right, name, rule, right.missing(self.session.principal, name))
+
+    def deny(self, right: Right, name: str, rule: str, message: str) -> NoReturn:
+        """Raise the error of a missing right. `rule` is the reason in the audit log."""
         if not self.audit.omits(Event.DENIED, self.session):
             operation, kind = str(right).split()
-            rule = self.authorizer.reason(self.session, right, name)
             self._record(Event.DENIED, operation=operation, resource=f"{kind}:{name}", rule=rule)
-        raise KafkaError(right.error_code, right.missing(self.session.principal, name))
+        raise KafkaError(right.error_code, message)
 
     def require_change(self, right: Right, name: str) -> None:
         """Raise if the visitor may not change the resource, or if the console is read-only."""
@@ -106,6 +142,14 @@ class Visitor:
                 "This console is read-only; fix: set REDBROKER_CONSOLE=write, or run redbroker console --write."
             )
         self.require(right, name)
+
+    def require_managing(self, right: Right) -> None:
+        """Raise unless the visitor `manages` with this right."""
+        self.require_change(right, CLUSTER_NAME)
+        if self.barrier == NEEDS_WORKER:  # as in a read-only console, it is the same for all, so it is no event
+            raise KafkaError(right.error_code, self.barrier)
+        if self.barrier:
+            self.deny(right, CLUSTER_NAME, "the visitor has no login of the Kafka port", self.barrier)
 
     def log_change(self, change: str, **details: str) -> None:
         """Write a change to the audit log, for example `log_change("delete topic", topic="orders")`.
@@ -123,28 +167,42 @@ class Access:
     """Finds the visitor of a request.
 
     With a `secret`, all requests come from a worker, which names the visitor. Without, who can connect has all rights.
+    `of_worker`: a worker has started this console, so the settings are those of its Kafka port.
     """
 
-    def __init__(self, engine: Engine, *, may_change: bool, secret: str = "", audit: Audit | None = None) -> None:
+    def __init__(
+        self, engine: Engine, *, may_change: bool, secret: str = "", audit: Audit | None = None,
+        of_worker: bool = False,
+    ) -> None:  # fmt: skip
         self._may_change, self._secret, self._audit = may_change, secret.encode(), audit or Audit()
         self._authorizer = authorizer_for(engine, engine.settings) if secret else Authorizer()
         self.hosts = advertised_hosts(engine.settings)
         """Names of this machine that clients know."""
         self.only_here = not secret or is_loopback(engine.settings.http_host)
         """True if only this machine can connect."""
+        settings = engine.settings
+        self.acls_off = (of_worker or bool(secret)) and not checks_acls(settings, named_listeners(settings))
+        """True if the worker checks no ACLs. Without a worker, this is unknown."""
+        self.takes_passwords = self.only_here or settings.http_tls or settings.sasl_secrets_without_tls
+        """True if a form may send a password. The rule is that for the login of a Kafka user."""
 
     def visitor(self, request: Request) -> Visitor | None:
         """Return who sent the request, or None if another program than the worker sent it."""
         host = request.client.host if request.client else ""
         session = Session(host, ANONYMOUS, "http")
+        barrier = "" if self.acls_off else NEEDS_WORKER  # `redbroker dev` allows each client the same
         if self._secret:
             headers = dict(request.scope["headers"])
             if not compare_digest(headers.get(SECRET, b""), self._secret):
                 return None
             session = Session(unquote(headers[HOST].decode()), unquote(headers[PRINCIPAL].decode()), "http")
-        return Visitor(session, self._authorizer, self._audit, self._may_change)
+            barrier = "" if headers.get(KAFKA_LOGIN) == b"1" else NEEDS_KAFKA_LOGIN
+        if session.principal == ANONYMOUS and any(name in request.headers for name in FORWARDED):
+            barrier = barrier or NEEDS_KAFKA_LOGIN
+        return Visitor(session, self._authorizer, self._audit, self._may_change, barrier)
 
 
-def visitor_headers(secret: str, principal: str, host: str) -> list[tuple[bytes, bytes]]:
+def visitor_headers(secret: str, principal: str, host: str, kafka_login: bool = False) -> list[tuple[bytes, bytes]]:
     """Return the headers that name the visitor."""
-    return [(SECRET, secret.encode()), (PRINCIPAL, quote(principal).encode()), (HOST, quote(host).encode())]
+    values = {SECRET: secret, PRINCIPAL: quote(principal), HOST: quote(host), KAFKA_LOGIN: str(int(kafka_login))}
+    return [(name, value.encode()) for name, value in values.items()]

@@ -12,6 +12,7 @@ from starlette.routing import Mount
 
 from redbroker.broker.http.prefix import Prefixed
 from redbroker.console import (
+    acls,
     audit,
     charts,
     dead_letters,
@@ -24,10 +25,13 @@ from redbroker.console import (
     overview,
     produce,
     queues,
+    quotas,
     resending,
     topic,
     topic_changes,
     topics,
+    transactions,
+    users,
 )
 from redbroker.console.entrance import Entrance
 from redbroker.console.faults import sentence_of, status_of
@@ -60,8 +64,8 @@ NO_STORE = (b"cache-control", b"no-store")
 NO_MEMORY = "This page needs more memory than the console may use; fix: show fewer or smaller messages."
 
 PARTS = (
-    audit, charts, dead_letters, find, group_changes, groups, keys, message, messages, overview, produce, queues,
-    resending, topic, topic_changes, topics,
+    acls, audit, charts, dead_letters, find, group_changes, groups, keys, message, messages, overview, produce, queues,
+    quotas, resending, topic, topic_changes, topics, transactions, users,
 )  # fmt: skip
 
 

@@ -16,7 +16,7 @@ from starlette.responses import PlainTextResponse
 
 from redbroker.broker.http.login import host_of
 from redbroker.broker.session import Session
-from redbroker.console.access import HOST, PRINCIPAL, SECRET, visitor_headers
+from redbroker.console.access import HOST, KAFKA_LOGIN, PRINCIPAL, SECRET, visitor_headers
 from redbroker.security.addresses import normal_address
 from redbroker.timeouts import timeout
 
@@ -37,7 +37,7 @@ SILENCE_S = 25.0
 RETRY_S = 3
 REPLACED = {b"connection", b"date", b"server"}
 """Headers of responses that the HTTP port sets itself."""
-REMOVED = {SECRET, PRINCIPAL, HOST, b"authorization", b"connection", b"expect"}
+REMOVED = {SECRET, PRINCIPAL, HOST, KAFKA_LOGIN, b"authorization", b"connection", b"expect"}
 
 
 class Proxy:
@@ -142,6 +142,6 @@ def request_of(scope: Scope, secret: str) -> h11.Request:
     headers = [(name, value) for name, value in scope["headers"] if name not in REMOVED]
     if all(name != b"host" for name, _ in headers):  # HTTP/1.0 does not need it
         headers.append((b"host", b""))
-    host = normal_address(host_of(scope))
-    headers += [(b"connection", b"close"), *visitor_headers(secret, scope["state"]["principal"], host)]
+    host, state = normal_address(host_of(scope)), scope["state"]
+    headers += [(b"connection", b"close"), *visitor_headers(secret, state["principal"], host, state["kafka_login"])]
     return h11.Request(method=scope["method"], target=target, headers=headers)

@@ -82,14 +82,15 @@ class Pages:
 
 
 async def serve(
-    listener: socket.socket, settings: Settings, *, may_change: bool, secret: str = "", idle_s: float = math.inf
-) -> None:
+    listener: socket.socket, settings: Settings, *, may_change: bool, secret: str = "", idle_s: float = math.inf,
+    of_worker: bool = False,
+) -> None:  # fmt: skip
     """Serve the console. Raises StorageError if it cannot use the storage.
 
     `secret`: a worker proves with it that it names the visitors. Then, the console waits until it can use the storage.
     """
     if not secret:
-        async with open_application(settings, may_change=may_change) as app:
+        async with open_application(settings, may_change=may_change, of_worker=of_worker) as app:
             await run(listener, app, idle_s)
         return
     pages, problem = Pages(), ""
@@ -120,7 +121,9 @@ async def run(listener: socket.socket, app: ASGIApp, idle_s: float) -> None:
 
 
 @contextlib.asynccontextmanager
-async def open_application(settings: Settings, *, may_change: bool, secret: str = "") -> AsyncIterator[ASGIApp]:
+async def open_application(
+    settings: Settings, *, may_change: bool, secret: str = "", of_worker: bool = False
+) -> AsyncIterator[ASGIApp]:
     """Open the storage, and keep current what the pages use."""
     connection = Connection(settings)
     connection.api = "console"
@@ -128,7 +131,7 @@ async def open_application(settings: Settings, *, may_change: bool, secret: str 
         engine = connection.engine
         engine.changes.author = ""  # the console names the visitor in its own audit log
         audit = Audit(engine.stored_audit)
-        access = Access(engine, may_change=may_change, secret=secret, audit=audit)
+        access = Access(engine, may_change=may_change, secret=secret, audit=audit, of_worker=of_worker)
         history, checkup = History(engine), Checkup(settings)
         if secret:
             await engine.security.load()

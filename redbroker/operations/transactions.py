@@ -13,6 +13,7 @@ from redbroker.operations.counts import records_between
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
+    from redbroker.engine.cluster.topic import Topic
 
 ATTEMPTS = 5
 PRODUCERS_MAX = 100_000
@@ -63,21 +64,29 @@ def row(engine: Engine, name: str, found: Transaction) -> dict[str, Any]:
     }
 
 
+async def first_offsets(engine: Engine, found: Transaction) -> list[tuple[Topic, int, int | None]]:
+    """The partitions of an open transaction, and where it begins in each: None before its first record there."""
+    topics = ((engine.topics.by_id(UUID(topic_id)), number) for topic_id, number in found.partitions)
+    wanted = sorted(
+        ((topic, number) for topic, number in topics if topic is not None), key=lambda each: (each[0].name, each[1])
+    )
+    places = []
+    for (topic, number), known in zip(wanted, await engine.log.producers(wanted, PRODUCERS_MAX), strict=True):
+        offsets = [each.first_open_offset for each in raised(known) if each.id == found.producer.id]
+        places.append((topic, number, offsets[0] if offsets and offsets[0] >= 0 else None))
+    return places
+
+
 async def partitions(engine: Engine, found: Transaction) -> list[dict[str, Any]]:
     """A row for each partition of an open transaction, without those of deleted topics.
 
     `first_offset` is where the transaction begins there, and null before its first record. `withheld` is the number of
     records from there on.
     """
-    topics = ((engine.topics.by_id(UUID(topic_id)), number) for topic_id, number in found.partitions)
-    wanted = sorted(
-        ((topic, number) for topic, number in topics if topic is not None), key=lambda each: (each[0].name, each[1])
-    )
-    bounds, producers = await asyncio.gather(engine.log.bounds(wanted), engine.log.producers(wanted, PRODUCERS_MAX))
+    places = await first_offsets(engine, found)
+    bounds = await engine.log.bounds([(topic, number) for topic, number, _ in places])
     rows = []
-    for (topic, number), bound, known in zip(wanted, bounds, producers, strict=True):
-        offsets = [each.first_open_offset for each in raised(known) if each.id == found.producer.id]
-        first = offsets[0] if offsets and offsets[0] >= 0 else None
+    for (topic, number, first), bound in zip(places, bounds, strict=True):
         begin, end = {} if first is None else {number: first}, {number: raised(bound).high_watermark}
         withheld = sum((await records_between(engine, topic, begin, end)).values())
         rows.append({"topic": topic.name, "partition": number, "first_offset": first, "withheld": withheld})

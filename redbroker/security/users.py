@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from itertools import islice
 
 from redbroker.security.scram import Form, Mechanism, ScramCredential
 
 __all__ = [
-    "Forms", "Users", "field_of", "fields_of", "find", "first_mechanism", "name_problem", "password_problem",
-    "users_of",
+    "ONLY_SUPER_USERS", "Forms", "Users", "field_of", "fields_of", "find", "first_mechanism", "is_protected",
+    "name_problem", "password_problem", "users_of",
 ]  # fmt: skip
 
 NAME_CHARACTERS_MAX = 255
@@ -19,6 +19,7 @@ PASSWORD_CHARACTERS_MIN = 8
 FORMS_OF_USERS_MAX = 1_000
 """More would only cost time after each change."""
 RESERVED = {"*": "all users", "ANONYMOUS": "clients without a login"}
+ONLY_SUPER_USERS = "Only a super user may change a super user."
 
 NOTHING = ScramCredential(bytes(32), 4_096, bytes(32), bytes(32)).pack().encode()
 
@@ -83,6 +84,11 @@ class Forms:
 def first_mechanism(users: Users, name: str) -> Mechanism | None:
     """Return the mechanism whose credential checks the password of a user, or None for an unknown user."""
     return next((each for each in Mechanism if field_of(each, name) in users), None)
+
+
+def is_protected(name: str, principal: str, super_users: Collection[str]) -> bool:
+    """Return True if the principal may not change this user, whatever its ACLs are."""
+    return f"User:{name}" in super_users and principal not in super_users
 
 
 def name_problem(name: str) -> str:

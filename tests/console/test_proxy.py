@@ -47,14 +47,14 @@ async def test_the_console_gets_the_visitor_and_no_password() -> None:
         writer.close()
 
     async with worker(console) as url:
-        forged = {"X-RedBroker-Principal": "User:admin", "X-RedBroker-Secret": "secret"}
+        forged = {"X-RedBroker-Principal": "User:admin", "X-RedBroker-Secret": "secret", "X-RedBroker-Kafka-Login": "1"}
         response = await request(
             f"{url}/topics?a=b%20c", "POST", content=b"x" * 1_000_000, headers=forged, auth=("a", "b")
         )
         assert (response.status_code, response.text) == (200, "page")
         assert b"post /topics?a=b%20c http/1.1" in heads[0]
         assert heads[0].count(b"x-redbroker-principal: user%3aanonymous") == 1
-        assert heads[0].count(b"x-redbroker-") == 3
+        assert heads[0].count(b"x-redbroker-") == 4
         assert b"authorization" not in heads[0]
 
 

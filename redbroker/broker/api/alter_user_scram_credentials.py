@@ -14,7 +14,7 @@ from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.security.scram import ITERATIONS_MAX, ITERATIONS_MIN, Mechanism, from_salted_password
-from redbroker.security.users import Users, field_of, name_problem
+from redbroker.security.users import ONLY_SUPER_USERS, Users, field_of, is_protected, name_problem
 
 API = api(
     key=51,
@@ -77,8 +77,8 @@ def mechanism_of(entry: Any, ctx: RequestContext) -> Mechanism:
         raise KafkaError(ErrorCode.UNACCEPTABLE_CREDENTIAL, name_problem(entry.name))
     if entry.mechanism not in list(Mechanism):
         raise KafkaError(ErrorCode.UNSUPPORTED_SASL_MECHANISM, "The mechanism is not SCRAM-SHA-256 or SCRAM-SHA-512.")
-    if f"User:{entry.name}" in (admins := ctx.settings.super_users) and ctx.session.principal not in admins:
-        raise KafkaError(ErrorCode.CLUSTER_AUTHORIZATION_FAILED, "Only a super user may change a super user.")
+    if is_protected(entry.name, ctx.session.principal, ctx.settings.super_users):
+        raise KafkaError(ErrorCode.CLUSTER_AUTHORIZATION_FAILED, ONLY_SUPER_USERS)
     return Mechanism(entry.mechanism)
 
 

@@ -43,10 +43,14 @@ NO_WAY = (
     " listener requires a login and http_tls is set.\n"
 )
 REQUIRED = "Log in with the user and password of your Kafka client, or of http_users_file.\n"
+NO_ONE = None, False
 
 
 class ConsoleLogin:
-    """ASGI application that calls `console` with the principal of the visitor in the state of the request."""
+    """ASGI application that calls `console` with the principal of the visitor in the state of the request.
+
+    `kafka_login` there is True if the visitor can be this principal at the Kafka port, too.
+    """
 
     def __init__(self, console: ASGIApp, http: HttpLogin, settings: Settings, security: Security) -> None:
         self._console, self._http, self._security = console, http, security
@@ -55,6 +59,9 @@ class ConsoleLogin:
         self._plain = Plain(security)  # not that of the Kafka port, whose clients must not wait for these logins
         secure = settings.http_tls or is_loopback(settings.http_host) or settings.sasl_secrets_without_tls
         self._kafka_users = secure and any(each.requires_login for each in named_listeners(settings))
+        self._kafka_certificates = any(
+            each.client_auth != "none" and not each.requires_login for each in named_listeners(settings)
+        )
         self._users_exist = self._kafka_users or http.has_people
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -67,7 +74,7 @@ class ConsoleLogin:
     async def _response(self, scope: Scope) -> ASGIApp:
         """Return the console, or the response to a visitor who may not use it."""
         login = Credentials.of(scope)
-        principal = await self._principal(login, host_of(scope))
+        principal, scope["state"]["kafka_login"] = await self._principal(login, host_of(scope))
         if principal is None and login.scheme:
             await self._http.fail(login, scope)
         response: ASGIApp = self._console
@@ -81,33 +88,33 @@ class ConsoleLogin:
         scope["state"]["principal"] = principal
         return response
 
-    async def _principal(self, login: Credentials, host: str) -> str | None:
-        """Return the principal, or None if a login is missing or wrong."""
+    async def _principal(self, login: Credentials, host: str) -> tuple[str | None, bool]:
+        """Return the principal, or None if a login is missing or wrong, and whether the Kafka port accepts it, too."""
         if self._anonymous and not self._users_exist:
-            return ANONYMOUS  # a browser may still send what it knows for another program on this port
+            return ANONYMOUS, True  # a browser may still send what it knows for another program on this port
         if login.scheme == "basic":
             return await self._user(login, host)
         if login.scheme == "certificate" and await self._http.is_person(login, host):
             try:
-                return self._rules.principal(login.user.decode())
+                return self._rules.principal(login.user.decode()), self._kafka_certificates
             except NoPrincipalError:
-                return None
-        return ANONYMOUS if self._anonymous and login.scheme in ("", "certificate") else None
+                return NO_ONE
+        return (ANONYMOUS, True) if self._anonymous and login.scheme in ("", "certificate") else NO_ONE
 
-    async def _user(self, login: Credentials, host: str) -> str | None:
+    async def _user(self, login: Credentials, host: str) -> tuple[str | None, bool]:
         """Return the principal if the password is right. Every wrong one is compared with both users of this name."""
         try:
             name, password = login.user.decode(), login.secret.decode()
         except UnicodeDecodeError:
-            return None
+            return NO_ONE
         mechanism = first_mechanism(self._security.users, name)
         if mechanism is None and await self._http.is_person(login, host):
-            return f"User:{name}"
+            return f"User:{name}", False
         if self._kafka_users and await self._plain.matches(mechanism, name, password, host):
-            return f"User:{name}"
+            return f"User:{name}", True
         if mechanism is not None:
             await self._http.is_person(login, host)
-        return None
+        return NO_ONE
 
     def _rejection(self) -> Response:
         """Return the response to a visitor who must log in."""
