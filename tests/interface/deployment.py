@@ -5,10 +5,12 @@ A renamed volume would look like lost data.
 
 from __future__ import annotations
 
+import json
 import re
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import yaml
 
@@ -46,3 +48,16 @@ def _objects(text: str) -> Iterator[str]:
             yield f"{document['kind']} {document['metadata']['name']}"
             claims = document.get("spec", {}).get("volumeClaimTemplates", ())
             yield from (f"{document['metadata']['name']} claim {each['metadata']['name']}" for each in claims)
+            yield from unchangeable(document)
+
+
+def unchangeable(resource: Any) -> Iterator[str]:
+    """What Kubernetes rejects in an update, and the selectors that must find old and new pods during one."""
+    fields = {
+        "StatefulSet": ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates"),
+        "Service": ("selector", "clusterIP"),
+        "PodDisruptionBudget": ("selector",),
+    }
+    for field in fields.get(resource["kind"], ()):
+        value = json.dumps(resource["spec"].get(field), sort_keys=True, separators=(",", ":"))
+        yield f"{resource['kind']} {resource['metadata']['name']} {field} {value}"
