@@ -1,12 +1,13 @@
-# Adds a second listener to the workers, see kubernetes-outside.yaml. Clients receive the addresses of the listener that
-# they have connected to.
+# Generated from deploy/kubernetes, which is easier to change and has more: docs/kubernetes.md
+#
+# A second listener for kubernetes-outside.yaml. Replace example.com by your domain, and run:
+#
+#   kubectl patch statefulset redbroker --patch-file deploy/kubernetes-outside-patch.yaml
 spec:
   template:
     spec:
       containers:
-        - name: worker
-          env:
-            - name: REDBROKER_LISTENERS
-              value: >-
-                kafka=sasl_ssl://0.0.0.0:9092,advertise=$(POD).redbroker-workers.$(NAMESPACE).svc.cluster.local:9092
-                outside=sasl_ssl://0.0.0.0:9094,advertise=kafka-$(INDEX).example.com:9094
+      - env:
+        - {name: REDBROKER_LISTENERS, value: 'kafka=sasl_ssl://0.0.0.0:9092,advertise=$(POD).redbroker-workers.$(NAMESPACE).svc.cluster.local:9092
+            outside=sasl_ssl://0.0.0.0:9094,advertise=kafka-$(INDEX).example.com:9094'}
+        name: worker

@@ -1,129 +1,189 @@
-# Three copies of the data, and three voters that select the master. Writes with acks=all continue when one node fails.
-# Apply it with the workers of kubernetes.yaml, and let them use the voters:
+# Generated from deploy/kubernetes, which is easier to change and has more: docs/kubernetes.md
+#
+# Three copies and three voters for the workers of kubernetes.yaml. Always run both commands:
 #
 #   kubectl apply -f deploy/kubernetes-quorum.yaml -f deploy/kubernetes.yaml
 #   kubectl set env statefulset/redbroker REDBROKER_REPLICAS- \
 #       REDBROKER_STORAGE_URL=redis+voters://voter-0.voter:6400,voter-1.voter:6400,voter-2.voter:6400
-#
-# It needs three nodes, because each has at most one copy and one voter. Every pod that reaches these ports can change
-# the data. docs/quorum.md describes TLS and passwords.
 apiVersion: v1
 kind: Service
-metadata: {name: valkey, labels: {app: valkey}}
+metadata:
+  labels: {app: valkey}
+  name: valkey
 spec:
   clusterIP: None
+  ports:
+  - {name: redis, port: 6379}
   publishNotReadyAddresses: true
   selector: {app: valkey}
-  ports: [{name: redis, port: 6379}]
+---
+apiVersion: v1
+kind: Service
+metadata:
+  labels: {app: voter}
+  name: voter
+spec:
+  clusterIP: None
+  ports:
+  - {name: voter, port: 6400}
+  publishNotReadyAddresses: true
+  selector: {app: voter}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: {name: valkey, labels: {app: valkey}}
+metadata:
+  labels: {app: valkey}
+  name: valkey
 spec:
-  serviceName: valkey
-  replicas: 3
+  minReadySeconds: 10
   podManagementPolicy: Parallel
-  minReadySeconds: 10  # a restarted copy is in sync before the next one restarts
-  selector: {matchLabels: {app: valkey}}
+  replicas: 3
+  selector:
+    matchLabels: {app: valkey}
+  serviceName: valkey
   template:
-    metadata: {labels: {app: valkey}}
+    metadata:
+      labels: {app: valkey, app.kubernetes.io/part-of: redbroker}
     spec:
-      securityContext: {runAsNonRoot: true, runAsUser: 999, fsGroup: 999}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: DoNotSchedule
-          labelSelector: {matchLabels: {app: valkey}}
       containers:
-        - name: valkey
-          image: valkey/valkey:8.1-alpine
-          # After a start, a copy waits until the voters name its master. Otherwise it could replace newer data by its
-          # own. Set maxmemory to 60 to 70 % of the memory limit.
-          command: [valkey-server, --replicaof, 127.0.0.1 1, --appendonly, "yes", --appendfsync, always,
-                    --no-appendfsync-on-rewrite, "no", --repl-diskless-load, disabled, --repl-backlog-size, 64mb,
-                    --repl-backlog-ttl, "0", --repl-timeout, "10", --repl-ping-replica-period, "2", --protected-mode, "no",
-                    --maxmemory, 2gb, --maxmemory-policy, noeviction, --dir, /data]
-          ports: [{name: redis, containerPort: 6379}]
-          # A master, or a replica that is connected to it.
-          readinessProbe:
-            exec: {command: [sh, -c, "valkey-cli info replication | grep -qE '^(role:master|master_link_status:up)'"]}
-            periodSeconds: 2
-          resources: {requests: {cpu: "1", memory: 3Gi}, limits: {memory: 3Gi}}
-          securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-          volumeMounts: [{name: data, mountPath: /data}]
+      - args: [--replicaof, 127.0.0.1 1, --appendonly, 'yes', --appendfsync, always, --no-appendfsync-on-rewrite,
+          'no', --repl-diskless-load, disabled, --repl-backlog-size, 64mb, --repl-backlog-ttl, '0', --repl-timeout,
+          '10', --repl-ping-replica-period, '2', --protected-mode, 'no', --maxmemory, $(MAXMEMORY), --maxmemory-policy,
+          noeviction, --dir, /data]
+        command: [valkey-server]
+        env:
+        - {name: MAXMEMORY, value: 2gb}
+        image: valkey/valkey:8.1-alpine
+        name: valkey
+        ports:
+        - {containerPort: 6379, name: redis}
+        readinessProbe:
+          exec:
+            command: [sh, -c, 'valkey-cli info replication | grep -qE ''^(role:master|master_link_status:up)''']
+          periodSeconds: 2
+          successThreshold: 3
+        resources:
+          limits: {memory: 3Gi}
+          requests: {cpu: '1', memory: 3Gi}
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop: [ALL]
+          readOnlyRootFilesystem: true
+        volumeMounts:
+        - {mountPath: /data, name: data}
+      securityContext:
+        fsGroup: 999
+        runAsNonRoot: true
+        runAsUser: 999
+        seccompProfile: {type: RuntimeDefault}
+      topologySpreadConstraints:
+      - labelSelector:
+          matchLabels: {app: valkey}
+        maxSkew: 1
+        topologyKey: kubernetes.io/hostname
+        whenUnsatisfiable: DoNotSchedule
   volumeClaimTemplates:
-    - metadata: {name: data}
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 20Gi}}}
+  - metadata: {name: data}
+    spec:
+      accessModes: [ReadWriteOnce]
+      resources:
+        requests: {storage: 20Gi}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  labels: {app: voter}
+  name: voter
+spec:
+  minReadySeconds: 10
+  podManagementPolicy: Parallel
+  replicas: 3
+  selector:
+    matchLabels: {app: voter}
+  serviceName: voter
+  template:
+    metadata:
+      labels: {app: voter, app.kubernetes.io/part-of: redbroker}
+    spec:
+      containers:
+      - args: [voter, --host, 0.0.0.0, --data-dir, /data/voter]
+        env:
+        - {name: REDBROKER_ALLOW_ANONYMOUS, value: 'true'}
+        image: redbroker:0.4.0
+        name: voter
+        ports:
+        - {containerPort: 6400, name: voter}
+        readinessProbe:
+          periodSeconds: 2
+          successThreshold: 3
+          tcpSocket: {port: voter}
+        resources:
+          limits: {memory: 256Mi}
+          requests: {cpu: 100m, memory: 64Mi}
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop: [ALL]
+          readOnlyRootFilesystem: true
+        volumeMounts:
+        - {mountPath: /data, name: data}
+      securityContext:
+        fsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile: {type: RuntimeDefault}
+      topologySpreadConstraints:
+      - labelSelector:
+          matchLabels: {app: voter}
+        maxSkew: 1
+        topologyKey: kubernetes.io/hostname
+        whenUnsatisfiable: DoNotSchedule
+  volumeClaimTemplates:
+  - metadata: {name: data}
+    spec:
+      accessModes: [ReadWriteOnce]
+      resources:
+        requests: {storage: 1Gi}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: valkey}
 spec:
   maxUnavailable: 1
-  selector: {matchLabels: {app: valkey}}
----
-apiVersion: v1
-kind: Service
-metadata: {name: voter, labels: {app: voter}}
-spec:
-  clusterIP: None
-  publishNotReadyAddresses: true
-  selector: {app: voter}
-  ports: [{name: voter, port: 6400}]
----
-apiVersion: apps/v1
-kind: StatefulSet
-metadata: {name: voter, labels: {app: voter}}
-spec:
-  serviceName: voter
-  replicas: 3
-  podManagementPolicy: Parallel
-  selector: {matchLabels: {app: voter}}
-  template:
-    metadata: {labels: {app: voter}}
-    spec:
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: DoNotSchedule
-          labelSelector: {matchLabels: {app: voter}}
-      containers:
-        - name: voter
-          image: redbroker:0.4.0
-          args: [voter, --host, 0.0.0.0, --data-dir, /data/voter]
-          env:
-            - {name: REDBROKER_ALLOW_ANONYMOUS, value: "true"}
-          ports: [{name: voter, containerPort: 6400}]
-          readinessProbe: {tcpSocket: {port: voter}, periodSeconds: 2}
-          resources: {requests: {cpu: 100m, memory: 64Mi}, limits: {memory: 256Mi}}
-          securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-          volumeMounts: [{name: data, mountPath: /data}]
-  volumeClaimTemplates:
-    - metadata: {name: data}
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+  selector:
+    matchLabels: {app: valkey}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: voter}
 spec:
   maxUnavailable: 1
-  selector: {matchLabels: {app: voter}}
+  selector:
+    matchLabels: {app: voter}
 ---
-# Creates the cluster once all copies and voters run.
 apiVersion: batch/v1
 kind: Job
 metadata: {name: cluster-init}
 spec:
   backoffLimit: 20
-  ttlSecondsAfterFinished: 600  # Kubernetes rejects changes of a finished job, for example another image
   template:
+    metadata:
+      labels: {app.kubernetes.io/part-of: redbroker}
     spec:
-      restartPolicy: OnFailure
-      securityContext: {runAsNonRoot: true, runAsUser: 10001}
       containers:
-        - name: cluster-init
-          image: redbroker:0.4.0
-          args: [cluster, init, --voters, "voter-0.voter:6400,voter-1.voter:6400,voter-2.voter:6400",
-                 --shard, "valkey-0.valkey:6379,valkey-1.valkey:6379,valkey-2.valkey:6379"]
-          securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+      - args: [cluster, init, --voters, 'voter-0.voter:6400,voter-1.voter:6400,voter-2.voter:6400', --shard,
+          'valkey-0.valkey:6379,valkey-1.valkey:6379,valkey-2.valkey:6379']
+        image: redbroker:0.4.0
+        name: cluster-init
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop: [ALL]
+          readOnlyRootFilesystem: true
+      restartPolicy: OnFailure
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile: {type: RuntimeDefault}
+  ttlSecondsAfterFinished: 600

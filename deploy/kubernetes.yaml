@@ -1,91 +1,116 @@
-# Three workers that use the Redis or Valkey cluster at `valkey:6379`. Clients in the Kubernetes cluster connect to
-# redbroker:9092, and then to each pod by its name. Clients outside cannot use these workers; see kubernetes-outside.yaml.
+# Generated from deploy/kubernetes, which is easier to change and has more: docs/kubernetes.md
 #
-# The console is http://localhost:9644 after `kubectl port-forward redbroker-0 9644`.
-#
-# Build the image with its own tag, and load it onto the nodes or push it to your registry:
-#   docker build -t redbroker:0.4.0 -f workers/Dockerfile .
-apiVersion: v1
-kind: Service
-metadata: {name: redbroker, labels: {app: redbroker}}
-spec:
-  selector: {app: redbroker}
-  ports: [{name: kafka, port: 9092}]
----
-# The names of the pods. Workers are advertised before their pod is ready and while they drain, so the names must
-# resolve then, too.
-apiVersion: v1
-kind: Service
-metadata: {name: redbroker-workers, labels: {app: redbroker}}
-spec:
-  clusterIP: None
-  publishNotReadyAddresses: true
-  selector: {app: redbroker}
-  ports:
-    - {name: kafka, port: 9092}
-    - {name: http, port: 9644}
----
-# With an annotation, the pods use the bucket of tiered topics by a role of the cloud: docs/tiering.md#in-docker-and-kubernetes
+# Three workers that use the Redis at valkey:6379, without logins.
 apiVersion: v1
 kind: ServiceAccount
-metadata: {name: redbroker, labels: {app: redbroker}}
+metadata:
+  labels: {app: redbroker}
+  name: redbroker
+---
+apiVersion: v1
+kind: Service
+metadata:
+  labels: {app: redbroker}
+  name: redbroker
+spec:
+  ports:
+  - {name: kafka, port: 9092}
+  selector: {app: redbroker}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  labels: {app: redbroker}
+  name: redbroker-workers
+spec:
+  clusterIP: None
+  ports:
+  - {name: kafka, port: 9092}
+  - {name: http, port: 9644}
+  publishNotReadyAddresses: true
+  selector: {app: redbroker}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: {name: redbroker, labels: {app: redbroker}}
+metadata:
+  labels: {app: redbroker}
+  name: redbroker
 spec:
-  serviceName: redbroker-workers
+  minReadySeconds: 10
+  podManagementPolicy: Parallel
   replicas: 3
-  podManagementPolicy: Parallel  # workers do not wait for each other
-  selector: {matchLabels: {app: redbroker}}
+  selector:
+    matchLabels: {app: redbroker}
+  serviceName: redbroker-workers
   template:
     metadata:
-      labels: {app: redbroker}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9644"}
+      annotations: {prometheus.io/port: '9644', prometheus.io/scrape: 'true'}
+      labels: {app: redbroker, app.kubernetes.io/part-of: redbroker}
     spec:
-      serviceAccountName: redbroker
-      enableServiceLinks: false  # otherwise, a Service named redbroker-http replaces REDBROKER_HTTP_PORT
-      terminationGracePeriodSeconds: 40  # preStop, drain_ms and a margin
-      securityContext: {runAsNonRoot: true, runAsUser: 10001}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app: redbroker}}
       containers:
-        - name: worker
-          image: redbroker:0.4.0  # with `latest`, Kubernetes ignores an image that was loaded onto the node
-          env:
-            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-            - {name: REDBROKER_ADVERTISE, value: "$(POD).redbroker-workers.$(NAMESPACE).svc.cluster.local:9092"}
-            - {name: REDBROKER_STORAGE_URL, value: "redis://valkey:6379"}
-            # Replicas of each master. With fewer, acks=all is rejected. Without replicas, use "0".
-            - {name: REDBROKER_REPLICAS, value: "1"}
-            # Every pod that reaches the workers can use all topics.
-            - {name: REDBROKER_ALLOW_ANONYMOUS, value: "true"}
-            # Prometheus scrapes /metrics without a login, and every pod can read all topics in the console.
-            - {name: REDBROKER_HTTP_ALLOW_ANONYMOUS, value: "true"}
-            - {name: REDBROKER_CONSOLE, value: read}
-          # REDBROKER_TIER_URL, and the credentials of that bucket if the service account has no role.
-          envFrom: [{secretRef: {name: redbroker-bucket, optional: true}}]
-          ports:
-            - {name: kafka, containerPort: 9092}
-            - {name: http, containerPort: 9644}
-          # Longer than storage_start_ms (60 s), which is how long a worker waits for Redis.
-          startupProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 1, failureThreshold: 120}
-          readinessProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 2}
-          # It does not check Redis, because restarting workers does not repair Redis.
-          livenessProbe: {httpGet: {path: /livez, port: http}, periodSeconds: 10, failureThreshold: 6, timeoutSeconds: 5}
-          lifecycle:
-            # Time to remove this pod from the endpoints before SIGTERM.
-            preStop: {exec: {command: [sleep, "3"]}}
-          resources: {requests: {cpu: "1", memory: 256Mi}, limits: {memory: 1Gi}}
-          securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+      - env:
+        - name: POD
+          valueFrom:
+            fieldRef: {fieldPath: metadata.name}
+        - name: NAMESPACE
+          valueFrom:
+            fieldRef: {fieldPath: metadata.namespace}
+        - {name: REDBROKER_ADVERTISE, value: '$(POD).redbroker-workers.$(NAMESPACE).svc.cluster.local:9092'}
+        - {name: REDBROKER_STORAGE_URL, value: 'redis://valkey:6379'}
+        - {name: REDBROKER_REPLICAS, value: '1'}
+        - {name: REDBROKER_ALLOW_ANONYMOUS, value: 'true'}
+        - {name: REDBROKER_HTTP_ALLOW_ANONYMOUS, value: 'true'}
+        - {name: REDBROKER_CONSOLE, value: read}
+        envFrom:
+        - secretRef: {name: redbroker-bucket, optional: true}
+        image: redbroker:0.4.0
+        lifecycle:
+          preStop:
+            exec:
+              command: [sleep, '3']
+        livenessProbe:
+          failureThreshold: 6
+          httpGet: {path: /livez, port: http}
+          periodSeconds: 10
+          timeoutSeconds: 5
+        name: worker
+        ports:
+        - {containerPort: 9092, name: kafka}
+        - {containerPort: 9644, name: http}
+        readinessProbe:
+          httpGet: {path: /readyz, port: http}
+          periodSeconds: 2
+          successThreshold: 3
+        resources:
+          limits: {memory: 1Gi}
+          requests: {cpu: '1', memory: 256Mi}
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop: [ALL]
+          readOnlyRootFilesystem: true
+        startupProbe:
+          failureThreshold: 120
+          httpGet: {path: /readyz, port: http}
+          periodSeconds: 1
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile: {type: RuntimeDefault}
+      serviceAccountName: redbroker
+      terminationGracePeriodSeconds: 40
+      topologySpreadConstraints:
+      - labelSelector:
+          matchLabels: {app: redbroker}
+        maxSkew: 1
+        topologyKey: kubernetes.io/hostname
+        whenUnsatisfiable: ScheduleAnyway
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: redbroker}
 spec:
   maxUnavailable: 1
-  selector: {matchLabels: {app: redbroker}}
+  selector:
+    matchLabels: {app: redbroker}

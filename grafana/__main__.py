@@ -1,14 +1,17 @@
-"""Generate dashboards/*.json and alerts.yml from panels.py: `python -m grafana`. A test fails if one is out of date."""
+"""Generate the dashboards and alert rules from panels.py: `python -m grafana`. A test fails if one is out of date."""
 
 from __future__ import annotations
 
 import json
+import textwrap
 from pathlib import Path
 from typing import Any
 
 from grafana.panels import ALERTS, DASHBOARDS, Panel
 
 HERE = Path(__file__).parent
+RULE = HERE.parent / "deploy" / "kubernetes" / "options" / "monitoring" / "alerts.yaml"
+GENERATED = "# Generated from grafana/panels.py by `python -m grafana`.\n"
 RUNBOOK = "docs/operating.md#"
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 VARIABLES = {
@@ -83,13 +86,8 @@ def panel(each: Panel, number: int, place: dict[str, int]) -> dict[str, Any]:
 
 
 def alerts() -> str:
-    """The text of alerts.yml. Its strings are JSON, which is valid YAML."""
-    lines = [
-        "# Generated from grafana/panels.py by `python -m grafana`.",
-        "groups:",
-        "  - name: redbroker",
-        "    rules:",
-    ]
+    """The rules for Prometheus. Their strings are JSON, which is valid YAML."""
+    lines = ["groups:", "  - name: redbroker", "    rules:"]
     for each in ALERTS:
         lines += [
             f"      - alert: {each.name}",
@@ -104,7 +102,11 @@ def alerts() -> str:
 def files() -> dict[Path, str]:
     """The generated files and their text."""
     boards = {HERE / "dashboards" / f"{name}.json": json.dumps(dashboard(name), indent=1) + "\n" for name in DASHBOARDS}
-    return boards | {HERE / "alerts.yml": alerts()}
+    head = "apiVersion: monitoring.coreos.com/v1\nkind: PrometheusRule\nmetadata: {name: redbroker}\nspec:\n"
+    return boards | {
+        HERE / "alerts.yml": GENERATED + alerts(),
+        RULE: GENERATED + head + textwrap.indent(alerts(), "  "),
+    }
 
 
 if __name__ == "__main__":

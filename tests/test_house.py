@@ -297,6 +297,7 @@ PASSWORD_IN_COMMAND = re.compile(
 def test_no_example_has_a_password_in_a_command_line() -> None:
     """Other users of the machine can see it."""
     paths = [*DOCUMENTS, *(ROOT / "deploy").iterdir(), *(ROOT / "examples").glob("*.py"), ROOT / "docker-compose.yml"]
+    paths += (ROOT / "deploy" / "kubernetes").rglob("*.yaml")
     lines = [(ids(path), line) for path in paths if path.is_file() for line in path.read_text().splitlines()]
     assert not [(path, line) for path, line in lines if PASSWORD_IN_COMMAND.search(line)]
 

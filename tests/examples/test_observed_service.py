@@ -1,27 +1,20 @@
-"""The service runs as the Deployment in docs/services.md says, with the variables that Kubernetes adds."""
+"""The service runs as the Deployment in deploy/kubernetes/service says, with the variables that Kubernetes adds."""
 
 from __future__ import annotations
 
-import re
 import urllib.request
 from pathlib import Path
 
-import kubernetes_validate
-import yaml
-
 from redbroker.blocking import Producer
-from tests.support.kubernetes import ROOT, Namespace, Pod, service_links
+from tests.support.kubernetes import Namespace, read, service_links
 from tests.support.servers import Server, wait_until
 
 
-def test_the_deployment_of_the_page_serves_probes_and_metrics(valkey: Server, tmp_path: Path) -> None:
-    [text] = re.findall(r"^```yaml\n(.*?)^```", (ROOT / "docs" / "services.md").read_text(), re.M | re.S)
-    deployment = yaml.safe_load(text)
-    kubernetes_validate.validate(deployment, kubernetes_validate.latest_version(), strict=True)
-    namespace = Namespace(tmp_path, hosts={"valkey:6379": valkey.address})
+def test_the_deployment_serves_probes_and_metrics(valkey: Server, tmp_path: Path) -> None:
+    namespace = Namespace(tmp_path, read("kubernetes/service/deployment.yaml"), hosts={"valkey:6379": valkey.address})
     names, ports = ("redbroker", "redbroker-app", "redbroker-app-http"), [{"name": "http", "port": 80}]
     namespace.links = service_links([{"metadata": {"name": name}, "spec": {"ports": ports}} for name in names])
-    pod = Pod(namespace, "billing-0", deployment)
+    pod = namespace.pods["billing-0"]
     pod.start()
     try:
         for probe in ("startupProbe", "readinessProbe", "livenessProbe"):

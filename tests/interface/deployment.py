@@ -31,6 +31,8 @@ def deployment() -> Iterator[str]:
     yield from (
         f"image {each}" for each in re.findall(r"REDBROKER_\w+=\S+|^(?:USER|EXPOSE|ENTRYPOINT|CMD) .*", image, re.M)
     )
+    folders = (path.parent.relative_to(ROOT) for path in (ROOT / "deploy" / "kubernetes").rglob("kustomization.yaml"))
+    yield from (f"kustomization {folder}" for folder in folders)
     for path in [ROOT / "docker-compose.yml", *(ROOT / "deploy").iterdir()]:
         if path.suffix in (".yml", ".yaml"):
             yield from (f"{path.name} {each}" for each in _objects(path.read_text()))

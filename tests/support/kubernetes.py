@@ -1,4 +1,4 @@
-"""Runs the pods of Kubernetes files as processes of this machine: `Namespace`.
+"""Runs the pods of Kubernetes objects as processes of this machine: `Namespace`.
 
 Each container has its own command and environment. Only addresses and folders are replaced: all pods share this host,
 so a port of a pod is another one here.
@@ -22,11 +22,16 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 
+from deploy.kubernetes.single_files import KUSTOMIZE, NO_KUSTOMIZE
 from tests.support.servers import free_port, valkey_binary, wait_until
 
 ROOT = Path(__file__).parents[2]
+MANUAL = (ROOT / "docs" / "kubernetes.md").read_text()
+WITH_VOTERS, WITH_OWN_REDIS = re.findall(r"^```yaml\n(.*?)^```", MANUAL, re.M | re.S)
+needs_kustomize = pytest.mark.skipif(KUSTOMIZE is None, reason=NO_KUSTOMIZE)
 
 
 def image() -> tuple[dict[str, str], list[str], list[str]]:
@@ -52,6 +57,11 @@ def service_links(services: Sequence[Any]) -> dict[str, str]:
     return links
 
 
+def expanded(text: str, variables: Mapping[str, str]) -> str:
+    """Replace each $(NAME). Raises KeyError where Kubernetes would leave it as it is."""
+    return re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], text)
+
+
 class Pod:
     """A pod with one container, which is a process here."""
 
@@ -69,18 +79,12 @@ class Pod:
         self._namespace, self._folder = namespace, namespace.folder / name
         (self._folder / "bin").mkdir(parents=True)
         self._write_programs()
-        self._volumes = {each["name"]: each["secret"]["secretName"] for each in template["spec"].get("volumes", [])}
+        self._volumes = {each["name"]: each["secret"] for each in template["spec"].get("volumes", [])}
         self._process: subprocess.Popen[bytes] | None = None
-
-    def set_variables(self, changed: Mapping[str, str | None]) -> None:
-        """Change the variables of this pod and of its other replicas. None removes one."""
-        variables = {each["name"]: each for each in self.container["env"]}
-        variables |= {name: {"name": name, "value": value} for name, value in changed.items()}
-        self.container["env"][:] = [each for each in variables.values() if each.get("value", "") is not None]
 
     def _write_programs(self) -> None:
         """The programs of the Valkey image, and what a worker takes as its default port."""
-        (self._folder / "bin" / "valkey-server").symlink_to(valkey_binary())
+        (self._folder / "bin" / "valkey-server").symlink_to(self._namespace.server)
         (self._folder / "bin" / "valkey-cli").write_text(f'#!/bin/sh\nexec redis-cli -p {self.ports[6379]} "$@"\n')
         (self._folder / "bin" / "valkey-cli").chmod(0o755)
         (self._folder / "defaults.toml").write_text(f"port = {self.ports[9092]}\n")
@@ -133,11 +137,12 @@ class Pod:
 
     def _command(self, *words: str) -> dict[str, Any]:
         variables, entrypoint, arguments = image()
-        ours = self.container["image"].startswith("redbroker:")
+        ours = "redbroker:" in self.container["image"]
         if "command" in self.container:
             entrypoint, arguments = self.container["command"], []
-        words = words or (*entrypoint, *self.container.get("args", arguments))
-        env = {name: self.here(value) for name, value in {**(variables if ours else {}), **self._variables()}.items()}
+        given = self._variables()
+        words = words or tuple(expanded(word, given) for word in (*entrypoint, *self.container.get("args", arguments)))
+        env = {name: self.here(value) for name, value in {**(variables if ours else {}), **given}.items()}
         path = f"{self._folder / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
         env |= {"PATH": path, "REDBROKER_CONFIG": str(self._folder / "defaults.toml")}
         return {"args": [self.here(word) for word in words], "env": env, "cwd": ROOT}
@@ -151,7 +156,7 @@ class Pod:
                 found |= self._namespace.stored[reference["name"]]
         for variable in self.container.get("env", []):
             value = variable.get("value") or self._field(variable["valueFrom"]["fieldRef"]["fieldPath"])
-            found[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], value)
+            found[variable["name"]] = expanded(value, found)
         return found
 
     def _field(self, path: str) -> str:
@@ -161,35 +166,49 @@ class Pod:
     def here(self, text: str) -> str:
         """Replace the addresses and folders of the pod by those on this machine."""
         for mount in self.container.get("volumeMounts", []):
-            name = mount["name"]
-            folder = self._namespace.secret(self._volumes[name]) if name in self._volumes else self._folder
+            folder = self._secret(mount["name"]) if mount["name"] in self._volumes else self._folder
             text = re.sub(rf"{mount['mountPath']}(?![\w-])", str(folder), text)
         if text.isdigit():
             return str(self.ports.get(int(text), text))  # only 9644 of the image
+        text = re.sub(r"(?<=tls-port )\d+", lambda found: self.here(found[0]), text)
         text = re.sub(r"[\w.-]+:\d+\b", lambda found: self._namespace.address(found[0], self), text)
         return text.replace("0.0.0.0", "127.0.0.1")
 
+    def _secret(self, volume: str) -> Path:
+        """Return the folder with the files that the pod gets of a Secret."""
+        folder, source = self._folder / volume, self._volumes[volume]
+        if not folder.exists():
+            folder.mkdir()
+            stored = self._namespace.stored[source["secretName"]]
+            for item in source.get("items") or [{"key": key, "path": key} for key in stored]:
+                (folder / item["path"]).write_text(stored[item["key"]])
+        return folder
+
 
 class Namespace:
-    """The pods of some files, by name."""
+    """The pods of some objects, by name."""
 
     def __init__(
-        self, folder: Path, *files: str, stored: Mapping[str, Mapping[str, str]] | None = None,
-        hosts: Mapping[str, str] | None = None,
+        self, folder: Path, resources: Sequence[Any], stored: Mapping[str, Mapping[str, str]] | None = None,
+        hosts: Mapping[str, str] | None = None, server: str | None = None,
     ) -> None:  # fmt: skip
-        """`stored` has the Secrets and ConfigMaps, and `hosts` the addresses of servers outside."""
+        """`stored` has the Secrets and ConfigMaps, `hosts` the addresses of servers outside, and `server` is Valkey."""
         self.name, self.folder, self.stored, self.hosts = "shop", folder, stored or {}, dict(hosts or {})
-        resources = [each for file in files for each in read(file)]
+        self.server = server or valkey_binary()
+        self.names: set[str] = set()  # those that were resolved
         self._services = {each["metadata"]["name"]: each for each in resources if each["kind"] == "Service"}
         self.links = service_links(list(self._services.values()))
         self.pods: dict[str, Pod] = {}
         for each in resources:
-            name, replicas = each["metadata"]["name"], each.get("spec", {}).get("replicas", 0)
-            names = [name] if each["kind"] == "Job" else [f"{name}-{number}" for number in range(replicas)]
-            self.pods |= {pod: Pod(self, pod, each) for pod in names}
+            name = each["metadata"]["name"]
+            if each["kind"] == "Job":
+                self.pods[name] = Pod(self, name, each)
+            elif each["kind"] in ("StatefulSet", "Deployment"):
+                names = [f"{name}-{number}" for number in range(each["spec"].get("replicas", 3))]  # or an autoscaler
+                self.pods |= {pod: Pod(self, pod, each) for pod in names}
 
     def replicas(self, name: str) -> list[Pod]:
-        """Return the pods of a StatefulSet."""
+        """Return the pods of a StatefulSet or Deployment."""
         return [pod for pod in self.pods.values() if pod.name.rpartition("-")[0] == name]
 
     def address(self, address: str, asking: Pod | None = None) -> str:
@@ -199,20 +218,12 @@ class Namespace:
         host, _, port = address.rpartition(":")
         if re.fullmatch(r"[\d.]+", host):
             return f"127.0.0.1:{asking.ports[int(port)]}" if asking and host == "0.0.0.0" else address
+        self.names.add(host)
         *pod, service = host.removesuffix(f".{self.name}.svc.cluster.local").split(".")
         selector = self._services[service]["spec"]["selector"].items()
         selected = {each.name: each for each in self.pods.values() if selector <= each.labels.items()}
         assert not pod or selected[pod[0]].service == service
         return f"localhost:{(selected[pod[0]] if pod else next(iter(selected.values()))).ports[int(port)]}"
-
-    def secret(self, name: str) -> Path:
-        """Return the folder with the files of a Secret."""
-        folder = self.folder / "secrets" / name
-        if not folder.exists():
-            folder.mkdir(parents=True)
-            for file, text in self.stored[name].items():
-                (folder / file).write_text(text)
-        return folder
 
     def close(self) -> None:
         """Kill all processes."""
@@ -220,6 +231,12 @@ class Namespace:
             pod.kill()
 
 
-def read(file: str) -> list[Any]:
-    """Return the resources in a file of `deploy`."""
-    return list(yaml.safe_load_all((ROOT / "deploy" / file).read_text()))
+def read(*files: str) -> list[Any]:
+    """Return the objects in files of `deploy`."""
+    return [each for file in files for each in yaml.safe_load_all((ROOT / "deploy" / file).read_text())]
+
+
+def one(resources: Sequence[Any], kind: str, name: str) -> Any:
+    """Return an object."""
+    [found] = (each for each in resources if (each["kind"], each["metadata"]["name"]) == (kind, name))
+    return found

@@ -1,87 +1,67 @@
-"""The Kubernetes files in deploy/: they are valid, and their containers run as processes of this machine."""
+"""The containers of deploy/kubernetes run as processes of this machine, with their commands and variables."""
 
 from __future__ import annotations
 
 import re
 import shutil
+import ssl
 import subprocess
 import sys
+import urllib.request
+from collections.abc import Callable
 from contextlib import closing
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
-import kubernetes_validate
 import pytest
-import yaml
-from confluent_kafka import Consumer, Producer
-from confluent_kafka.admin import AdminClient
+from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
 
+from deploy.kubernetes.single_files import build, package
 from examples.clients import QUIET, create_topic, leaders
+from tests.support import keda
 from tests.support.certificates import Authority
-from tests.support.kubernetes import ROOT, Namespace, read
-from tests.support.servers import Server, started, wait_until
+from tests.support.kubernetes import (
+    MANUAL,
+    ROOT,
+    WITH_OWN_REDIS,
+    WITH_VOTERS,
+    Namespace,
+    Pod,
+    needs_kustomize,
+    one,
+    read,
+)
+from tests.support.servers import Server, free_port, redis_binary, started, wait_until
 
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.skipif(not shutil.which("redis-cli"), reason="no redis-cli on this machine"),
+    pytest.mark.skipif(not (shutil.which("redis-cli") and redis_binary()), reason="no Redis on this machine"),
+    needs_kustomize,
 ]
 
-OUTSIDE = "kubernetes-outside.yaml"
-FILES = ("kubernetes.yaml", "kubernetes-secure.yaml", "kubernetes-quorum.yaml", OUTSIDE)
 
-
-@pytest.mark.parametrize("name", FILES)
-def test_the_resources_are_valid(name: str) -> None:
-    for resource in read(name):
-        kubernetes_validate.validate(resource, kubernetes_validate.latest_version(), strict=True)
-
-
-def test_copies_have_the_same_options_as_in_compose() -> None:
-    compose = yaml.safe_load((ROOT / "deploy" / "quorum.yml").read_text())["services"]["valkey-1"]["command"].split()
-    [copies] = [each for each in read("kubernetes-quorum.yaml") if each["spec"].get("serviceName") == "valkey"]
-    command = " ".join(copies["spec"]["template"]["spec"]["containers"][0]["command"])
-    assert set(compose) ^ set(command.split()) == {"512mb", "2gb"}
-
-
-def test_workers_on_copies_and_voters_serve_clients_and_apps(tmp_path: Path) -> None:
-    """As the comments of kubernetes-quorum.yaml say, with the Services of other files in the namespace."""
-    comment = (ROOT / "deploy" / "kubernetes-quorum.yaml").read_text()
-    changed = re.search(r"set env statefulset/redbroker (\w+)- \\\n# +(\w+)=(\S+)", comment)
-    assert changed
-    removed, name, url = changed.groups()
-    namespace = Namespace(tmp_path, "kubernetes-quorum.yaml", "kubernetes.yaml", OUTSIDE)
+def start_with_voters(namespace: Namespace, *, tls: bool) -> list[Pod]:
+    """Start all pods at once, as Kubernetes does, and return two workers when they are ready."""
     copies, voters, workers = (namespace.replicas(name) for name in ("valkey", "voter", "redbroker"))
     workers.pop()  # the others show the same
-    workers[0].set_variables({removed: None, name: url})
-    with closing(namespace):
-        for pod in copies:
-            pod.start("--port", str(pod.ports[6379]), "--bind", "127.0.0.1", "--repl-diskless-sync-delay", "0")
-        for pod in voters:
-            pod.start("--port", str(pod.ports[6400]))
-        for pod in workers:
-            pod.start()  # waits for the cluster
-        for pod in voters:
-            pod.wait("readinessProbe")
-        assert not any(pod.probe("readinessProbe") for pod in (*copies, *workers))
-        wait_until(
-            lambda: namespace.pods["cluster-init"].run().returncode == 0,
-            what="the job succeeds, which Kubernetes repeats",
-        )
-        for pod in (*copies, *workers):
-            pod.wait("readinessProbe")
-        assert all(pod.probe("startupProbe") and pod.probe("livenessProbe") for pod in workers)
-
-        address = namespace.address("redbroker:9092")
-        create_topic(address, "greetings", 12)
-        assert set(leaders(address, "greetings").values()) == {f"localhost:{pod.ports[9092]}" for pod in workers}
-        variables = namespace.links | {name: workers[0].here(url)}
-        subprocess.run([sys.executable, "-m", "examples.hello"], env=variables, cwd=ROOT, check=True, timeout=30)
-        doctor = [sys.executable, "-m", "redbroker", "doctor"]
-        report = subprocess.run(doctor, env=variables, capture_output=True, text=True, check=True, timeout=30).stdout
-        assert "no risk found" in report
-        assert "fix: CONFIG SET" not in report
-        exchange({"bootstrap.servers": address}, "greetings", b"hello, world")
-        assert [pod.stop() for pod in workers] == [0, 0]
+    for pod in copies:
+        port = () if tls else ("--port", str(pod.ports[6379]))
+        pod.start(*port, "--bind", "127.0.0.1", "--repl-diskless-sync-delay", "0")
+    for pod in voters:
+        pod.start("--port", str(pod.ports[6400]))
+    for pod in workers:
+        pod.start()  # waits for the cluster
+    for pod in voters:
+        pod.wait("readinessProbe")
+    assert not any(pod.probe("readinessProbe") for pod in (*copies, *workers))
+    job = namespace.pods["cluster-init"]
+    wait_until(lambda: job.run().returncode == 0, what="the job succeeds, which Kubernetes repeats")
+    for pod in (*copies, *workers):
+        pod.wait("readinessProbe")
+    assert all(pod.probe("startupProbe") and pod.probe("livenessProbe") for pod in workers)
+    return workers
 
 
 def exchange(options: dict[str, Any], topic: str, *others: bytes) -> None:
@@ -95,38 +75,81 @@ def exchange(options: dict[str, Any], topic: str, *others: bytes) -> None:
         assert {message.value() for message in consumer.consume(1 + len(others), 20)} == {b"hello", *others}
 
 
-def test_secure_workers_serve_clients_inside_and_outside(tmp_path: Path) -> None:
-    """As the comments of kubernetes-secure.yaml and kubernetes-outside.yaml say."""
-    authority = Authority(tmp_path)
-    certificate = authority.issue("worker", "127.0.0.1", "localhost")
-    stored = {
-        "redbroker-tls": {"tls.crt": certificate.cert.read_text(), "tls.key": certificate.key.read_text()},
-        "redbroker": {"redis-password": "redis-secret", "metrics-token": "a" * 48},
-    }
-    master = Server(password="redis-secret")
-    replica = Server(
-        "--replicaof", f"127.0.0.1 {master.port}", "--masterauth", master.password, password=master.password
-    )
-    namespace = Namespace(
-        tmp_path / "pods", "kubernetes-secure.yaml", OUTSIDE, stored=stored, hosts={"valkey:6379": master.address}
-    )
+def test_workers_on_copies_and_voters_serve_clients_and_apps(tmp_path: Path) -> None:
+    """With the Services of other files in the namespace. The comment of kubernetes-quorum.yaml has the same result."""
+    comment = (ROOT / "deploy" / "kubernetes-quorum.yaml").read_text()
+    changed = re.search(r"set env statefulset/redbroker (\w+)- \\\n# +(\w+)=(\S+)", comment)
+    assert changed
+    removed, name, url = changed.groups()
+    resources = package("voters")
+    expected = variables_of(read("kubernetes.yaml")) | {name: url}
+    del expected[removed]
+    assert variables_of(resources) == expected
+    namespace = Namespace(tmp_path, resources + read("kubernetes-outside.yaml"))
+    with closing(namespace):
+        workers = start_with_voters(namespace, tls=False)
+        address = namespace.address("redbroker:9092")
+        create_topic(address, "greetings", 12)
+        assert set(leaders(address, "greetings").values()) == {f"localhost:{pod.ports[9092]}" for pod in workers}
+        variables = namespace.links | {name: workers[0].here(url)}
+        subprocess.run([sys.executable, "-m", "examples.hello"], env=variables, cwd=ROOT, check=True, timeout=30)
+        doctor = [sys.executable, "-m", "redbroker", "doctor"]
+        report = subprocess.run(doctor, env=variables, capture_output=True, text=True, check=True, timeout=30).stdout
+        assert "no risk found" in report
+        assert "fix: CONFIG SET" not in report
+        exchange({"bootstrap.servers": address}, "greetings", b"hello, world")
+        assert [pod.stop() for pod in workers] == [0, 0]
+
+
+def variables_of(resources: list[Any]) -> dict[str, str | None]:
+    [worker] = one(resources, "StatefulSet", "redbroker")["spec"]["template"]["spec"]["containers"]
+    return {each["name"]: each.get("value") for each in worker["env"]}
+
+
+def secret_of(authority: Authority) -> dict[str, str]:
+    """A certificate without an IP address, because those of pods change."""
+    files = authority.issue("server", "localhost")
+    return {"tls.crt": files.cert.read_text(), "tls.key": files.key.read_text(), "ca.crt": authority.ca.read_text()}
+
+
+def run(pod: Pod, command: str, text: str = "") -> None:
+    """On a busy machine, a new connection with TLS takes longer than the default of storage_retry_ms."""
+    done = pod.run("env", "REDBROKER_STORAGE_RETRY_MS=5000", *command.split(), text=text)
+    assert done.returncode == 0, done.stderr
+
+
+def create_admin(worker: Pod, authority: Authority) -> dict[str, str]:
+    """Return the options of its clients."""
+    run(worker, "redbroker user create admin --password-file -", "admin-secret")
+    return {
+        "security.protocol": "SASL_SSL", "ssl.ca.location": str(authority.ca), "sasl.mechanism": "SCRAM-SHA-512",
+        "sasl.username": "admin", "sasl.password": "admin-secret",
+    }  # fmt: skip
+
+
+def test_secure_workers_on_another_redis_serve_clients_inside_and_outside(tmp_path: Path) -> None:
+    """The second example of the manual."""
+    authority, of_redis, tls_port = Authority(tmp_path), Authority(tmp_path, "redis-ca"), free_port()
+    passwords = {"redis-password": "redis-secret", "metrics-token": "a" * 48}
+    stored = {"redbroker-tls": secret_of(authority), "redbroker": passwords | {"redis-ca.crt": of_redis.ca.read_text()}}
+    files = of_redis.issue("redis", "localhost")
+    master = Server(
+        "--tls-port", str(tls_port), "--tls-cert-file", str(files.cert), "--tls-key-file", str(files.key),
+        "--tls-auth-clients", "no", binary=redis_binary(), password="redis-secret",
+    )  # fmt: skip
+    replica = Server("--replicaof", f"127.0.0.1 {master.port}", "--masterauth", master.password, binary=redis_binary())
+    hosts = {"redis.example.com:6379": f"localhost:{tls_port}"}
+    namespace = Namespace(tmp_path / "pods", build(WITH_OWN_REDIS), stored, hosts)
     workers = namespace.replicas("redbroker")[::2]
     for number in (0, 2):
-        namespace.hosts[f"kafka-{number}.example.com:9094"] = namespace.address(f"redbroker-{number}-outside:9094")
-    [patched] = read("kubernetes-outside-patch.yaml")[0]["spec"]["template"]["spec"]["containers"]
-    workers[0].set_variables({each["name"]: each["value"] for each in patched["env"]})
+        namespace.hosts[f"kafka-{number}.example.org:9094"] = namespace.address(f"redbroker-{number}-outside:9094")
     with started([master, replica]), closing(namespace):
         wait_until(lambda: master.info("connected_slaves") == "1", what="the replica follows")
         for pod in workers:
             pod.start()
         for pod in workers:
             pod.wait("startupProbe")
-        created = workers[0].run("redbroker", "user", "create", "admin", "--password-file", "-", text="admin-secret")
-        assert created.returncode == 0, created.stderr
-        login = {
-            "security.protocol": "SASL_SSL", "ssl.ca.location": str(authority.ca), "sasl.mechanism": "SCRAM-SHA-512",
-            "sasl.username": "admin", "sasl.password": "admin-secret",
-        }  # fmt: skip
+        login = create_admin(workers[0], authority)
         for port in (9092, 9094):
             addresses = {f"localhost:{pod.ports[port]}" for pod in workers}
             options = {"bootstrap.servers": min(addresses), **login}
@@ -135,3 +158,84 @@ def test_secure_workers_serve_clients_inside_and_outside(tmp_path: Path) -> None
             exchange(options, f"port-{port}")
         assert all(pod.probe("readinessProbe") and pod.probe("livenessProbe") for pod in workers)
         assert [pod.stop() for pod in workers] == [0, 0]
+
+
+def test_secure_voters_with_a_bucket_prometheus_keda_and_fewer_workers(tmp_path: Path) -> None:
+    """The first example of the manual. The copies are Redis servers, because the Valkey of tests has no TLS."""
+    authority, of_storage = Authority(tmp_path), Authority(tmp_path, "storage-ca")
+    password = 'a "b\\c $d `e`'
+    stored = {
+        "redbroker-tls": secret_of(authority),
+        "redbroker-storage-tls": secret_of(of_storage),
+        "redbroker": {"redis-password": f"{password}\n", "voters-password": "b" * 48, "metrics-token": "a" * 48},
+        "redbroker-bucket": {"REDBROKER_TIER_URL": f"file://{tmp_path}"},
+        "keda-billing": {"username": "keda-billing", "password": "keda-secret", "ca.crt": authority.ca.read_text()},
+    }
+    resources = build(WITH_VOTERS)
+    namespace = Namespace(tmp_path / "pods", resources, stored, server=redis_binary())
+    with closing(namespace):
+        first, last = start_with_voters(namespace, tls=True)
+        for pod, port in (("valkey-0", 6379), ("voter-0", 6400)):
+            ping = ["redis-cli", "-p", str(namespace.pods[pod].ports[port]), "--tls", "--cacert", of_storage.ca, "ping"]
+            assert "NOAUTH" in subprocess.run(ping, capture_output=True, text=True, timeout=30).stdout
+        options = {"bootstrap.servers": namespace.address("redbroker:9092"), **create_admin(first, authority)}
+        admin = AdminClient(options, logger=QUIET)
+        admin.create_topics([NewTopic("orders", 3, config={"remote.storage.enable": "true"})])["orders"].result(30)
+        producer = Producer(options, logger=QUIET)
+
+        def send() -> None:
+            errors = []
+            for number in range(30):
+                producer.produce(
+                    "orders", b"x", partition=number % 3, on_delivery=lambda error, _: errors.append(error)
+                )
+            producer.flush(30)
+            assert errors == [None] * 30
+
+        send()
+        lag = keda_of(namespace)
+        run(first, "redbroker user create keda-billing --password-file -", "keda-secret")
+        wait_until(lambda: lag() == "TOPIC_AUTHORIZATION_FAILED", what="KEDA logs in, and has no rights")
+        run(first, *re.findall(r"^redbroker acl add keda-billing .*", MANUAL, re.M))
+        wait_until(lambda: lag() == 30, what="without commits, all records are lag")
+        with closing(Consumer({**options, "group.id": "billing"}, logger=QUIET)) as consumer:
+            consumer.commit(
+                offsets=[TopicPartition("orders", 0, 10), TopicPartition("orders", 2, 3)], asynchronous=False
+            )
+        assert lag() == 17
+
+        assert last.stop() == 0  # by the autoscaler
+        send()
+        wait_until(lambda: lag() == 47, what="the other worker returns the lag")
+        wait_until(lambda: "\nredbroker_workers 1" in scrape(resources, namespace, first), what="one worker is left")
+        assert "\nredbroker_workers_missing 0" in scrape(resources, namespace, first)
+        assert first.stop() == 0
+    table = MANUAL[MANUAL.index("| secret |") : MANUAL.index("Then create the first user")]
+    certified = [re.sub(r"-\d", "-[0-2]", name) for name in re.findall(r"`(\S+)`", table.replace("NAMESPACE", "shop"))]
+    assert not [name for name in namespace.names if not any(fnmatch(name, each) for each in certified)]
+
+
+def keda_of(namespace: Namespace) -> Callable[[], int | str]:
+    """Return what gets the lag with the address and the login in keda.yaml."""
+    resources = read("kubernetes/service/keda.yaml")
+    [trigger] = one(resources, "ScaledObject", "billing")["spec"]["triggers"]
+    address = namespace.address(trigger["metadata"].pop("bootstrapServers"))
+    assert int(trigger["metadata"].pop("lagThreshold")) > 0
+    assert trigger["metadata"] == keda.TRIGGER
+    references = one(resources, "TriggerAuthentication", trigger["authenticationRef"]["name"])["spec"][
+        "secretTargetRef"
+    ]
+    login = {each["parameter"]: namespace.stored[each["name"]][each["key"]] for each in references}
+    return lambda: keda.lag(address, **login)
+
+
+def scrape(resources: list[Any], namespace: Namespace, worker: Pod) -> str:
+    """Return the metrics as the PodMonitor says."""
+    [endpoint] = one(resources, "PodMonitor", "redbroker")["spec"]["podMetricsEndpoints"]
+    references = endpoint["tlsConfig"]["ca"]["secret"], endpoint["authorization"]["credentials"]
+    ca, token = (namespace.stored[each["name"]][each["key"]] for each in references)
+    host = namespace.address(f"{endpoint['tlsConfig']['serverName']}:9644").partition(":")[0]
+    url, headers = f"{endpoint['scheme']}://{host}:{worker.ports[9644]}/metrics", {"Authorization": f"Bearer {token}"}
+    context = ssl.create_default_context(cadata=ca)
+    with urllib.request.urlopen(urllib.request.Request(url, headers=headers), timeout=30, context=context) as reply:
+        return str(reply.read().decode())

@@ -1,0 +1,6 @@
+# A load balancer and a second listener for each worker, with workers-secure or voters-secure:
+# docs/kubernetes.md#clients-outside
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+resources: [services.yaml]
+patches: [{path: workers.yaml}]

@@ -1,0 +1,9 @@
+# Workers, copies and voters, with TLS and a password on every port. It needs secrets:
+# docs/kubernetes.md#tls-and-passwords
+resources: [../voters]
+components: [../options/logins]
+patches:
+  - {path: workers.yaml}
+  - {path: copies.yaml}
+  - {path: voters.yaml}
+  - {path: cluster-init.yaml}

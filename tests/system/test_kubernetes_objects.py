@@ -1,0 +1,176 @@
+"""What Kustomize builds from deploy/kubernetes: Kubernetes accepts it, also as an update of the single files."""
+
+from __future__ import annotations
+
+import functools
+import json
+from typing import Any
+
+import jsonschema
+import kubernetes_validate
+import pytest
+import yaml
+
+from deploy.kubernetes.single_files import build, files, package
+from redbroker import __version__
+from tests.interface.deployment import unchangeable
+from tests.support.kubernetes import ROOT, WITH_OWN_REDIS, WITH_VOTERS, needs_kustomize, one, read
+
+pytestmark = needs_kustomize
+SCHEMAS = ROOT / ".venv" / "kubernetes" / "schemas"
+
+
+@functools.cache
+def everything() -> list[Any]:
+    """Each different object of the manual's examples, of the other folders, and of the single files."""
+    found = build(WITH_VOTERS) + build(WITH_OWN_REDIS) + package("service")
+    found += package("voters", "monitoring", "network-policy", "autoscaling")
+    found += package("voters-secure", "monitoring-secure", "network-policy", "outside")
+    found += read(*(f"kubernetes{end}.yaml" for end in ("", "-secure", "-quorum", "-outside")))
+    return list({json.dumps(each, sort_keys=True): each for each in found}.values())
+
+
+def is_custom(resource: Any) -> bool:
+    return resource["apiVersion"].startswith(("keda.sh/", "monitoring.coreos.com/"))
+
+
+def templates() -> list[Any]:
+    return [each["spec"]["template"] for each in everything() if "template" in each.get("spec", {})]
+
+
+def test_the_single_files_are_up_to_date() -> None:
+    for path, text in files().items():
+        assert path.read_text() == text, f"{path} is out of date: python -m deploy.kubernetes.single_files"
+
+
+def test_the_objects_of_kubernetes_are_valid() -> None:
+    for resource in everything():
+        if not is_custom(resource):
+            kubernetes_validate.validate(resource, kubernetes_validate.latest_version(), strict=True)
+
+
+@pytest.mark.skipif(not SCHEMAS.exists(), reason="the schemas are not installed; fix: run .ci/kubernetes")
+def test_the_objects_of_keda_and_prometheus_are_valid() -> None:
+    def strict(schema: dict[str, Any]) -> dict[str, Any]:
+        return schema | {"additionalProperties": False} if "properties" in schema else schema
+
+    definitions = [yaml.load(path.read_text(), yaml.CSafeLoader)["spec"] for path in SCHEMAS.iterdir()]
+    schemas = {
+        (f"{each['group']}/{version['name']}", each["names"]["kind"]): version["schema"]["openAPIV3Schema"]
+        for each in json.loads(json.dumps(definitions), object_hook=strict)
+        for version in each["versions"]
+    }
+    custom = [each for each in everything() if is_custom(each)]
+    assert {(each["apiVersion"], each["kind"]) for each in custom} == schemas.keys()
+    for resource in custom:
+        jsonschema.Draft4Validator(schemas[resource["apiVersion"], resource["kind"]]).validate(resource)
+
+
+def test_all_pods_meet_the_standard_restricted() -> None:
+    """Only fields are accepted that the standard allows with any value, or that are checked here."""
+    assert len(templates()) > 5
+    for template in templates():
+        pod = template["spec"]
+        assert not {"hostNetwork", "hostPID", "hostIPC", "initContainers"} & pod.keys()
+        assert not any("apparmor" in name for name in template["metadata"].get("annotations", ()))
+        assert all(volume.keys() == {"name", "secret"} for volume in pod.get("volumes", ()))
+        context = {"fsGroup": 1} | pod["securityContext"]
+        assert context.pop("runAsUser") > 0 and context.pop("fsGroup")
+        assert context == {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
+        for container in pod["containers"]:
+            assert {"readOnlyRootFilesystem": True} | container["securityContext"] == {
+                "readOnlyRootFilesystem": True, "allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]},
+            }  # fmt: skip
+            assert "hostPort" not in str(container) and "'host'" not in str(container)
+
+
+def test_pods_can_read_their_secrets_and_have_this_version() -> None:
+    for template in templates():
+        assert "volumes" not in template["spec"] or "fsGroup" in template["spec"]["securityContext"]
+        name, _, tag = template["spec"]["containers"][0]["image"].partition(":")
+        assert tag == __version__ or not name.endswith("redbroker")
+
+
+def test_each_combination_can_replace_the_files_of_earlier_versions() -> None:
+    """tests/interface/deployment.txt has their fields."""
+    lines = (ROOT / "tests" / "interface" / "deployment.txt").read_text().splitlines()
+    earlier = {line.partition(" ")[2] for line in lines if line.startswith("kubernetes")}
+    found = {line for each in everything() for line in unchangeable(each)}
+    assert found <= earlier
+    assert sum("volumeClaimTemplates [" in line for line in found) == 2
+
+
+def test_pods_stop_one_at_a_time() -> None:
+    for each in everything():
+        if each["kind"] == "StatefulSet":
+            budget = one(
+                read("kubernetes.yaml", "kubernetes-quorum.yaml"), "PodDisruptionBudget", each["metadata"]["name"]
+            )
+            assert budget["spec"] == {"maxUnavailable": 1, "selector": each["spec"]["selector"]}
+            assert each["spec"]["minReadySeconds"] > 0
+
+
+def test_copies_have_the_same_options_as_in_compose() -> None:
+    compose = yaml.safe_load((ROOT / "deploy" / "quorum.yml").read_text())["services"]["valkey-1"]["command"].split()
+    [copy] = one(read("kubernetes-quorum.yaml"), "StatefulSet", "valkey")["spec"]["template"]["spec"]["containers"]
+    assert set(compose) ^ set(" ".join(copy["command"] + copy["args"]).split()) == {"512mb", "$(MAXMEMORY)"}
+
+
+def test_the_autoscaler_alone_decides_the_number_of_workers() -> None:
+    resources = build(WITH_VOTERS)
+    target = one(resources, "HorizontalPodAutoscaler", "redbroker")["spec"]["scaleTargetRef"]
+    assert "replicas" not in one(resources, target["kind"], target["name"])["spec"]
+    assert not [each for each in everything() if each["kind"] == "ConfigMap"]
+    with pytest.raises(ValueError, match="outside-needs-a-fixed-number-of-workers"):
+        package("workers-secure", "autoscaling", "outside")
+
+
+def selects(selector: Any, labels: dict[str, str]) -> bool:
+    expressions = selector.get("matchExpressions", ())
+    assert all(each["operator"] == "In" for each in expressions)
+    equal = selector.get("matchLabels", {}).items() <= labels.items()
+    return equal and all(labels.get(each["key"]) in each["values"] for each in expressions)
+
+
+def test_policies_allow_the_connections_of_the_manual_and_no_others() -> None:
+    resources = build(WITH_VOTERS) + read("kubernetes/service/deployment.yaml")
+    pods = {each["metadata"]["name"]: each["spec"]["template"]["metadata"]["labels"]
+            for each in resources if "template" in each.get("spec", {})}  # fmt: skip
+    pods |= {"own redis": {"app": "valkey"}}
+    # The labels of the pod, and of its namespace if that is another one.
+    sources: dict[str, Any] = {name: (labels, None) for name, labels in pods.items()}
+    sources |= {"keda": ({}, {"redbroker/kafka": "true"}), "prometheus": ({}, {"redbroker/http": "true"})}
+    sources |= {"same labels elsewhere": (pods["redbroker"] | pods["billing"], {})}
+
+    def is_peer(peer: Any, labels: Any, namespace: Any) -> bool:
+        [(kind, selector)] = peer.items()
+        if kind == "podSelector":
+            return namespace is None and selects(selector, labels)
+        return selects(selector, namespace or {})
+
+    def allowed(pod: str, port: int) -> set[str]:
+        policies = [each["spec"] for each in resources if each["kind"] == "NetworkPolicy"]
+        policies = [each for each in policies if selects(each["podSelector"], pods[pod])]
+        rules = [rule for each in policies for rule in each["ingress"] if {"port": port} in rule["ports"]]
+        if not policies or any("from" not in rule for rule in rules):
+            return set(sources)
+        peers = [peer for rule in rules for peer in rule["from"]]
+        return {name for name, source in sources.items() if any(is_peer(peer, *source) for peer in peers)}
+
+    assert allowed("redbroker", 9092) == {*pods, "keda"}
+    assert allowed("redbroker", 9644) == {"prometheus"}
+    assert allowed("valkey", 6379) == allowed("voter", 6400) == pods.keys() - {"own redis"}
+    assert allowed("redbroker", 9094) == allowed("own redis", 26379) == allowed("billing", 8080) == set(sources)
+
+
+def test_prometheus_gets_all_alerts_and_the_jobs_that_they_name() -> None:
+    resources = build(WITH_VOTERS) + read("kubernetes/service/deployment.yaml")
+    rules = (ROOT / "grafana" / "alerts.yml").read_text()
+    assert one(resources, "PrometheusRule", "redbroker")["spec"] == yaml.safe_load(rules)
+    for job, kind, name in (("redbroker", "StatefulSet", "redbroker"), ("redbroker-apps", "Deployment", "billing")):
+        monitor, pod = one(resources, "PodMonitor", job)["spec"], one(resources, kind, name)["spec"]["template"]
+        [endpoint] = monitor["podMetricsEndpoints"]
+        assert selects(monitor["selector"], pod["metadata"]["labels"])
+        assert endpoint["port"] in [each["name"] for each in pod["spec"]["containers"][0]["ports"]]
+        assert {"targetLabel": "job", "replacement": job} in endpoint["relabelings"]
+        assert f'job=\\"{job}\\"' in rules
