@@ -34,6 +34,9 @@ def command(
     ] = None,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
+    forget_worker: Annotated[
+        str | None, typer.Option(metavar="HOST:PORT", help="First forget a missing worker that will not return.")
+    ] = None,
 ) -> None:
     """Check the storage's settings: show what can be lost, and the command that fixes it.
 
@@ -48,6 +51,8 @@ def command(
     from redbroker.operations.interpreter import describe
 
     own = check_settings(settings)  # before Redis is asked: a wrong listener is an error
+    if forget_worker is not None:
+        run(_forget(settings, forget_worker))
     facts, found = run(examine(settings))
     facts["python"] = describe()
     findings = sorted([*found, *own], key=lambda finding: finding.level != "risk")
@@ -60,6 +65,17 @@ def command(
         _print(facts, findings, strict=strict)
     if risks or (strict and any(finding.level == "note" for finding in findings)):
         raise typer.Exit(AT_RISK)
+
+
+async def _forget(settings: Settings, address: str) -> None:
+    from redbroker.engine import Engine
+    from redbroker.errors import UsageError
+
+    async with Engine.open(settings) as engine:
+        if not await engine.workers.forget(address):
+            missing = ", ".join(await engine.workers.missing())
+            fix = f"; fix: use one of {missing}" if missing else ", and neither is any other"
+            raise UsageError(f"the worker {address} is not missing{fix}")
 
 
 def _print_acl(settings: Settings, user: RedisUser) -> None:

@@ -40,6 +40,7 @@ CPU_SHARE_MAX = 0.02
 FRESH_S = 1.0
 """Pages use samples up to this age. If they need a newer one, they wait `WAIT_S` for it."""
 WAIT_S = 1.0
+OVERDUE_S = 10.0
 PARTITIONS_MAX = 50_000
 """Partitions of topics, and of groups, in a sample. Those of further topics and groups are left out."""
 GROUPS_AT_ONCE = 50
@@ -69,6 +70,8 @@ class Sample(NamedTuple):
     logs: Logs
     topics: Mapping[str, TopicState]
     lag_rows: Sequence[dict[str, Any]]
+    is_whole: bool = False
+    """False if Redis has not answered all questions."""
 
 
 class Series:
@@ -137,6 +140,11 @@ class History:
         """The rows of `redbroker lag` at the newest sample, the largest lag first."""
         return self._newest.lag_rows
 
+    @property
+    def is_current(self) -> bool:
+        """False if the newest sample lacks something that Redis did not answer, or if the next one is overdue."""
+        return self._newest.is_whole and self._now_s() < self._due_s(INTERVAL_S) + OVERDUE_S
+
     def rate(self, topic: str) -> float | None:
         """The records per second of a topic now, or None if it is unknown."""
         return self.topics.get(topic, TopicState()).rate
@@ -196,9 +204,10 @@ class History:
         began_s = self._cpu_s()
         logs: Logs = {}
         lags: dict[str, list[dict[str, Any]]] = {}
+        is_whole = False
         try:
             logs = await self._read_logs()
-            lags = await self._read_lags()
+            lags, is_whole = await self._read_lags()
         except KafkaError as error:
             log.debug("A sample is missing: %s", error)
         except Exception:
@@ -210,7 +219,8 @@ class History:
             name: state_of(before.logs.get(name, ()), found, time_s - before.time_s) for name, found in logs.items()
         }
         rows = sorted((row for found in lags.values() for row in found), key=by_lag)
-        self._before, self._newest = before, Sample(time_s, logs, topics, rows)
+        is_whole = is_whole and all(map(all, logs.values()))
+        self._before, self._newest = before, Sample(time_s, logs, topics, rows, is_whole)
         if time_s - self._charted_s >= INTERVAL_S * 0.9:
             self._chart(time_s, logs, lags)
         self._cost_s = self._cpu_s() - began_s
@@ -226,21 +236,23 @@ class History:
             found.setdefault(topic.name, []).append(status)
         return found
 
-    async def _read_lags(self) -> dict[str, list[dict[str, Any]]]:
+    async def _read_lags(self) -> tuple[dict[str, list[dict[str, Any]]], bool]:
+        """The rows of each group, and whether Redis has answered for all."""
         names = sorted(each.name for each in await self._engine.groups.list())
         found: dict[str, list[dict[str, Any]]] = {}
-        left = PARTITIONS_MAX
+        left, is_whole = PARTITIONS_MAX, True
         for some in portions(names[: self._engine.settings.metrics_groups_max], GROUPS_AT_ONCE):
             lags = await self._engine.lags.read(some, partitions_max=left)
             left -= sum(len(each.partitions) for each in lags if not isinstance(each, KafkaError))
             if left <= 0:  # the last groups may lack partitions
                 break
+            is_whole = is_whole and not any(isinstance(each, KafkaError) for each in lags)
             found |= {
                 name: rows_of(name, each)
                 for name, each in zip(some, lags, strict=True)
                 if not isinstance(each, KafkaError)
             }
-        return found
+        return found, is_whole
 
     def _chart(self, time_s: float, logs: Logs, lags: Mapping[str, list[dict[str, Any]]]) -> None:
         ends = {name: sum(each.log_end_offset for each in found if each) for name, found in logs.items() if all(found)}

@@ -10,20 +10,23 @@ import contextlib
 import time
 from typing import TYPE_CHECKING, Any
 
+from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
+from redbroker.broker.authorizer import CLUSTER_NAME
 from redbroker.console.access import Right
 from redbroker.console.context import console_of, visitor_of
 from redbroker.console.counts import count_messages
 from redbroker.console.dead_letters import USUAL_NAME
-from redbroker.console.problems import Master, problems
+from redbroker.console.forms import form_of
+from redbroker.console.problems import Master, Verdict, of_checks, of_cluster, of_groups, of_letters, without_names
 from redbroker.console.rendering import page
 from redbroker.engine.quorum.overview import Overview
 from redbroker.engine.quorum.overview import overview as voters_overview
 from redbroker.errors import KafkaError
 from redbroker.operations.dead_letters import dead_letter_topics, waiting_in
 from redbroker.operations.exposure import ending_certificates
-from redbroker.operations.findings import alike
+from redbroker.operations.findings import Finding, alike
 from redbroker.operations.quorum_health import STOPPED, Health, health
 from redbroker.timeouts import timeout
 
@@ -56,12 +59,18 @@ async def overview(request: Request) -> Response:
         read_masters(engine), read_voters(engine), refresh_workers(engine), history.refresh()
     )
     groups = [row for row in history.lag_rows if visitor.sees_lag(row)]
-    findings = console.checkup.newest() if sees_cluster else []
-    voters = voters_health(shards, expected=engine.storage.quorum is not None)
-    wrong = problems(
-        masters if sees_cluster else [], voters if sees_cluster else None, findings or [], groups,
-        await new_letters(console, visitor), lost=engine.topics.lost, missing=missing if sees_cluster else (),
-        certificates=ending_certificates(engine.workers.certificates()) if sees_cluster else {},
+    cluster = of_cluster(
+        masters, voters_health(shards, expected=engine.storage.quorum is not None), lost=engine.topics.lost,
+        live=len(engine.workers.live()), missing=missing,
+        certificates=ending_certificates(engine.workers.certificates()),
+    )  # fmt: skip
+    findings: list[Finding] | str | None = []
+    if sees_cluster:
+        state = [(each.level, each.part, each.name) for each in cluster]
+        findings = await console.checkup.newest(state, 0 if cluster else WAIT_S)
+    verdict = Verdict(
+        cluster if sees_cluster else without_names(cluster), of_checks(findings, cluster),
+        of_groups(groups, current=history.is_current), of_letters(await new_letters(console, visitor)),
     )  # fmt: skip
     topics = busiest(console, visitor)
     await count_messages(console, topics[:ROWS], "topic")
@@ -70,8 +79,10 @@ async def overview(request: Request) -> Response:
         request,
         "overview.html",
         sees_cluster=sees_cluster,
-        problems=wrong,
+        verdict=verdict,
         workers=engine.workers.live(),
+        missing=missing or {},
+        may_forget=visitor.changes(Right.ALTER_CLUSTER, CLUSTER_NAME),
         masters=masters,
         shards=shards,
         topics=topics[:ROWS],
@@ -81,9 +92,19 @@ async def overview(request: Request) -> Response:
         group_count=len({row["group"] for row in groups}),
         late=late[:ROWS],
         late_count=len({row["group"] for row in late}),
-        findings=None if findings is None else alike(findings),
+        findings=alike(findings) if isinstance(findings, list) else [],
         rows=ROWS,
     )
+
+
+async def forget_worker(request: Request) -> Response:
+    """`POST /workers/forget`: expect a missing worker no longer. A second click changes nothing."""
+    visitor = visitor_of(request)
+    visitor.require_change(Right.ALTER_CLUSTER, CLUSTER_NAME)
+    address = (await form_of(request)).get("address", "")
+    if await console_of(request).engine.workers.forget(address):
+        visitor.log_change("forget worker", worker=address)
+    return RedirectResponse("/", 303)
 
 
 def busiest(console: Console, visitor: Visitor) -> list[dict[str, Any]]:
@@ -96,8 +117,8 @@ def busiest(console: Console, visitor: Visitor) -> list[dict[str, Any]]:
     return sorted(rows, key=lambda row: (-(row["rate"] or 0), -(row["messages"] or 0), row["topic"]))
 
 
-async def new_letters(console: Console, visitor: Visitor) -> dict[str, int]:
-    """Return topics with new dead letters, and how many of their letters were not resent.
+async def new_letters(console: Console, visitor: Visitor) -> dict[str, int] | None:
+    """Return topics with new dead letters, and how many of their letters were not resent; None after an error.
 
     Only topics with a usual name such as orders.dlq are checked, because the page is loaded every few seconds.
     """
@@ -114,7 +135,8 @@ async def new_letters(console: Console, visitor: Visitor) -> dict[str, int]:
                 waiting, _ = await waiting_in(console.engine, topic)
                 if waiting:
                     found[topic.name] = waiting
-    return found
+        return found
+    return None
 
 
 async def read_masters(engine: Engine) -> list[Master]:
@@ -164,13 +186,13 @@ def voters_health(seen: Overview | None, *, expected: bool) -> Health | None:
     return NO_VOTER if expected else None
 
 
-async def refresh_workers(engine: Engine) -> list[str]:
-    """Read the live workers, and return the missing ones. If Redis does not reply, the last known ones stay."""
+async def refresh_workers(engine: Engine) -> dict[str, int] | None:
+    """Read the live workers, and return the missing ones. None: Redis does not reply, and the last known ones stay."""
     with contextlib.suppress(KafkaError, TimeoutError):
         async with timeout(WAIT_S):
             await engine.workers.refresh()
             return await engine.workers.missing()
-    return []
+    return None
 
 
-routes = [Route("/", overview)]
+routes = [Route("/", overview), Route("/workers/forget", forget_worker, methods=["POST"])]

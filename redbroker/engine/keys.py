@@ -168,8 +168,10 @@ Cluster: rb:{meta}:…
     workers        hash     node id -> JSON {id, host, port, rack, listeners, settings, features, instance, started_ms}
     nodes          hash     <advertised host>:<port> -> node id, so that a worker keeps its id after a restart
     beats          zset     node id, scored by its last heartbeat
-    missing        hash     <advertised host>:<port> -> when this worker was removed because it sent no heartbeat.
-                            Without one that returns or replaces it, the key expires after a day
+    missing        hash     <advertised host>:<port> -> the last heartbeat of a worker that was removed for it.
+                            It stays until the worker returns, is replaced, or is forgotten
+    absent         hash     an address in `nodes` -> when its worker was stopped; 0 if it was new, replaced or
+                            forgotten. See lua/lib/replaces.lua
     tier           hash     url      the bucket of tiered topics
                             tokens   "<ms> <token> …": time of the last change, and the newest tokens of the owner of
                                      the bucket (engine/tier/owner.py), the newest one first
@@ -377,9 +379,34 @@ class MetaKeys:
     """The keys of the cluster."""
 
     __slots__ = (
-        "beats", "changes", "cluster", "configs", "deleted", "demands", "group_configs", "group_creators", "groups",
-        "lost", "mirrors", "missing", "needs", "nodes", "own_rules", "reads", "replicas", "streams", "taken", "tier",
-        "topic_creators", "topics", "transactional_id_creators", "transactional_ids", "unlogged", "versions", "waste",
+        "absent",
+        "beats",
+        "changes",
+        "cluster",
+        "configs",
+        "deleted",
+        "demands",
+        "group_configs",
+        "group_creators",
+        "groups",
+        "lost",
+        "mirrors",
+        "missing",
+        "needs",
+        "nodes",
+        "own_rules",
+        "reads",
+        "replicas",
+        "streams",
+        "taken",
+        "tier",
+        "topic_creators",
+        "topics",
+        "transactional_id_creators",
+        "transactional_ids",
+        "unlogged",
+        "versions",
+        "waste",
         "workers",
     )  # fmt: skip
 
@@ -412,6 +439,7 @@ class MetaKeys:
         self.needs = f"{stem}needs".encode()
         self.mirrors = f"{stem}mirrors".encode()
         self.missing = f"{stem}missing".encode()
+        self.absent = f"{stem}absent".encode()
         self.own_rules = f"{stem}own_rules".encode()
 
 

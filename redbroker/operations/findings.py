@@ -54,7 +54,9 @@ async def examine(settings: Settings, *, uses_bucket: bool = True) -> tuple[dict
             found += [*await check_quorum(storage), *check_workers(engine.workers.live())]
             found += [
                 Finding("note", address, "this worker has ended, but was not stopped",
-                        "clients use the others, if there are any", "read the end of its log, and start it again")
+                        "clients use the others, if there are any",
+                        "read the end of its log, and start it again; if it is not needed:"
+                        f" redbroker doctor --forget-worker {address}")
                 for address in await engine.workers.missing()
             ]  # fmt: skip
             found += [

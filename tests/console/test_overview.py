@@ -3,22 +3,41 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+from redbroker import Connection
 from redbroker.config import Settings
+from redbroker.console import checkup, overview
+from redbroker.console.checkup import Checkup
+from redbroker.console.history import History
 from redbroker.console.overview import voters_health
-from redbroker.console.problems import Master, problems
+from redbroker.console.problems import Master, Problem, Verdict, of_checks, of_cluster, of_groups
+from redbroker.console.rendering import HERE
+from redbroker.engine.cluster.workers import Workers
+from redbroker.engine.keys import MetaKeys
 from redbroker.engine.redis.checks import Finding, check_server
 from redbroker.operations.exposure import ending_certificates
 from redbroker.operations.findings import STOPS_ALL
 from redbroker.operations.quorum_health import Health
-from tests.support.console import Site, running_console
+from tests.support.background import running
+from tests.support.command import command
+from tests.support.console import Site, as_alice, running_console
 from tests.support.failures import paused
 from tests.support.servers import Server, wait_until
+
+KEYS = MetaKeys("rb")
+
+
+def problems(masters: Any, voters: Any, findings: Any, groups: Any, **more: Any) -> list[Problem]:
+    cluster = of_cluster(masters, voters, **{"lost": False, "live": 1, "missing": (), "certificates": {}} | more)
+    return Verdict(cluster, of_checks(findings, cluster), of_groups(groups, current=True)).problems
 
 
 def test_the_worst_problem_comes_first() -> None:
@@ -55,7 +74,7 @@ def test_a_master_that_rejects_writes_is_one_problem() -> None:
     rejecting = Master("a:1", replies=True, rejects="snapshot", memory_level=1)
     findings = check_server("a:1", {"aof_enabled": "1"}, None, Settings(), rejects="snapshot")
     findings.append(Finding("risk", "redis://a:1", "Redis returned an error: MISCONF", STOPS_ALL))
-    [problem] = problems([rejecting], None, findings, [])
+    [problem] = [each for each in problems([rejecting], None, findings, []) if each.level != "note"]
     assert (problem.level, problem.sentence) == ("bad", "Redis at a:1 rejects all writes")
     assert problem.effect == "Its last snapshot has failed. No message, commit or topic can be stored."
     assert "stop-writes-on-bgsave-error" in problem.fix
@@ -64,6 +83,126 @@ def test_a_master_that_rejects_writes_is_one_problem() -> None:
 def test_a_killed_worker_is_a_problem() -> None:
     [problem] = problems([], None, [], [], missing=["a:9092"])
     assert (problem.level, problem.sentence) == ("warn", "Worker a:9092 has ended")
+    [problem] = problems([], None, [], [], missing=["a:9092"], live=0)
+    assert (problem.level, "No worker is left" in problem.effect) == ("bad", True)
+
+
+def kill_a_worker(site: Site, valkey: Server) -> None:
+    """Two workers run, and the last heartbeat of a third one was a month ago."""
+
+    async def run(connection: Connection) -> None:
+        engine = connection.engine
+        three = [Workers(engine.storage, KEYS, Settings(worker_timeout_ms=3_600_000)) for _ in range(3)]
+        for port, each in enumerate(three):
+            await each.register("w", port)
+        valkey.command("DEL", KEYS.absent)  # they have run since long before
+        valkey.command("ZINCRBY", KEYS.beats, -30 * 86_400_000, three[2].node_id)
+        await three[0].refresh()
+        await engine.topics.create("orders", 1)
+
+    site.run(run)
+
+
+def test_a_killed_worker_is_missing_in_a_later_console_until_it_is_forgotten(
+    site: Site, tab: Any, valkey: Server
+) -> None:
+    kill_a_worker(site, valkey)
+    valkey.command("ZADD", KEYS.beats, time.time() * 1_000 + 3_600_000, 0)  # it sends heartbeats
+    with running_console(valkey.url, may_change=False) as later:
+        wait_until(lambda: "Worker w:2 has ended" in later.text("/"))
+        text = later.text("/")
+        assert "workers 2 of 3" in text
+        assert "w:2 missing last seen 30 d 0 h ago" in text
+        assert "Forget" not in text
+        assert later.post("/workers/forget", address="w:2").status_code == 400
+    tab.goto("/")
+    tab.get_by_role("button", name="Forget").click()
+    tab.get_by_text("2 of 2").wait_for()
+    assert "w:2" not in site.text("/")  # neither in the checks
+
+
+def test_only_who_may_alter_the_cluster_forgets_a_worker(guarded: Site, valkey: Server) -> None:
+    kill_a_worker(guarded, valkey)
+    assert "w:2" not in as_alice(guarded, "GET", "/").text
+    assert as_alice(guarded, "POST", "/workers/forget", {"address": "w:2"}).status_code == 403
+    wrong = command("doctor", "--forget-worker", "w:7", "--storage", valkey.url)
+    assert (wrong.code, "w:7 is not missing; fix: use one of" in wrong.err) == (2, True)
+    assert "--forget-worker w:2" in command("doctor", "--storage", valkey.url).out
+    assert "w:2" not in command("doctor", "--forget-worker", "w:2", "--storage", valkey.url).out
+
+
+NOTE = Finding("note", "a:1", "the last rewrite of the append-only file has failed", "the file grows")
+ROW = {"group": "billing", "state": "Stable", "topic": "orders", "lag": 0, "lag_s": 0.0, "error": None}
+WELL: dict[str, Any] = {
+    "findings": [], "missing": {}, "letters": {}, "rows": [ROW], "current": True, "masters": [Master("a:1", True)]
+}  # fmt: skip
+CASES: list[tuple[dict[str, Any], str, str]] = [
+    ({}, "All is well", "not known"),
+    ({"findings": None}, "The checks still run", "no risk"),
+    ({"findings": "Redis hangs."}, "The settings could not be checked", "no risk"),
+    ({"findings": [NOTE]}, "The cluster runs, with 1 note from its checks", "no risk"),
+    ({"findings": [Finding("risk", "a:1", "it is odd", STOPS_ALL)]}, "The storage cannot be used", "no risk"),
+    ({"missing": None}, "The workers could not be read", "None. Only apps"),
+    ({"missing": {"w:1": 1}}, "Worker w:1 has ended", "None. Only apps"),
+    ({"letters": None}, "The dead letters could not be read", "All is well"),
+    ({"rows": [], "current": False}, "Topics and groups could not be read", "No group yet"),
+    ({"rows": [ROW | {"lag": None, "lag_s": None, "error": "no"}]}, "The lag of group billing cannot be read", "Every"),
+    ({"rows": [ROW | {"lag": 5, "lag_s": 7_200.0}]}, "Group billing is behind", "Every group"),
+    ({"masters": [Master("a:1", True, limit=9, share=0.97, memory_level=2)]}, "Redis at a:1 is full", "All is well"),
+]
+"""What the page reads, its headline, and what it must not say below."""
+
+
+def test_no_part_of_the_page_contradicts_its_headline(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.run(lambda connection: connection.engine.topics.create("orders", 1))
+    wait_until(lambda: "orders" in site.text("/"))
+    read = dict(WELL)
+
+    def reader(name: str) -> Any:
+        async def returned(*_: Any) -> Any:
+            return read[name]
+
+        return returned
+
+    monkeypatch.setattr(Checkup, "newest", reader("findings"))
+    for function, name in {"refresh_workers": "missing", "new_letters": "letters", "read_masters": "masters"}.items():
+        monkeypatch.setattr(overview, function, reader(name))
+    monkeypatch.setattr(History, "lag_rows", property(lambda _: read["rows"]))
+    monkeypatch.setattr(History, "is_current", property(lambda _: read["current"]))
+    for changed, headline, untrue in CASES:
+        read.update(WELL | changed)
+        page = site.get("/").text
+        assert re.sub("<[^>]+>", "", re.findall("<h1>(.*)</h1>", page)[0]) == headline
+        assert untrue not in site.text("/"), headline
+        marks = re.findall(r'class="[^"]*\b(bad|warn)\b', page)
+        assert not marks or f'class="headline {min(marks)}"' in page, headline
+    template = (HERE / "templates" / "overview.html").read_text()
+    assert not re.findall(r"\b(bad|warn)\b", template), "only the verdict may mark something"
+
+
+async def test_findings_from_before_a_change_or_from_long_ago_are_not_shown(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checkup, "PAUSE_S", 0)
+    now_s = 0.0
+    checks = Checkup(Settings(storage_url=valkey.url), lambda: now_s)
+    async with running(checks.run):
+        found = await checks.newest("well", 60)
+        assert isinstance(found, list)
+        assert await checks.newest("well", 0) == found
+        assert await checks.newest("a worker has ended", 0) is None
+        assert await checks.newest("a worker has ended", 60) == found
+        now_s += 3_600
+        assert await checks.newest("a worker has ended", 0) is None
+
+
+def test_a_team_learns_that_the_cluster_has_a_fault_but_not_where() -> None:
+    with Server() as server, running_console(server.url, secret="s", acls=True) as site:
+        wait_until(lambda: "Nothing is wrong in what you may see" in as_alice(site, "GET", "/").text)
+        with paused(server):
+            page = as_alice(site, "GET", "/").text
+        assert "<h1>The cluster has a fault</h1>" in page
+        assert server.address not in page
 
 
 def test_an_expired_certificate_is_a_problem() -> None:
@@ -93,7 +232,7 @@ def test_the_page_opens_while_redis_hangs_and_names_the_server() -> None:
 
 def test_the_checks_of_doctor_appear_with_the_command_that_fixes_them(site: Site) -> None:
     wait_until(lambda: "CONFIG SET appendonly yes" in site.text("/"))
-    assert "The checks run" not in site.text("/")
+    assert "The checks still run" not in site.text("/")
 
 
 def test_a_newcomer_copies_the_commands_and_sees_the_topic_appear(site: Site, tab: Any, tmp_path: Path) -> None:

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import logging
 import secrets
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -43,7 +42,6 @@ log = logging.getLogger(__name__)
 
 CLUSTER_ID = "cluster id"
 """Workers register it like a setting that must be the same in all of them."""
-MISSING_S = 86_400
 NODES_MAX = 1_000
 """Addresses with a node id. If there are more, those without a live worker lose theirs."""
 CACHED_LEADERS_MAX = 200_000
@@ -159,19 +157,28 @@ class Workers:
         features = ((f"{worker.host}:{worker.port}", dict(worker.features)) for worker in self.live())
         return {address: found[CERTIFICATE] for address, found in features if CERTIFICATE in found}
 
-    async def missing(self) -> list[str]:
-        """The addresses of workers that were killed or cannot reach Redis, and were not replaced.
+    async def missing(self) -> dict[str, int]:
+        """The workers that were killed or cannot reach Redis: their address, and the time of their last heartbeat.
 
-        A worker that is stopped is not missing. Neither is one after a day.
+        A worker that is stopped is not missing. Neither is one that was replaced or forgotten.
         """
         keys, live = self._keys, {f"{worker.host}:{worker.port}" for worker in self.live()}
         stored = parse_hash(await self._storage.call(keys.missing, "HGETALL", keys.missing))
-        found = {address for address, removed_ms in stored.items() if int(removed_ms) / 1000 > time.time() - MISSING_S}
+        found = {address: int(seen_ms) for address, seen_ms in stored.items()}
         if not live and not await self._storage.rejections():  # no worker has removed the last ones
             # If Redis rejects writes, the heartbeats of live workers are missing.
             registered = await self._storage.call(keys.workers, "HGETALL", keys.workers)
-            found |= {f"{worker.host}:{worker.port}" for worker in _readable(registered[1::2])}
-        return sorted(found - live)
+            for worker in _readable(registered[1::2]):
+                if seen_ms := await self._storage.call(keys.beats, "ZSCORE", keys.beats, worker.node_id):
+                    found[f"{worker.host}:{worker.port}"] = int(float(seen_ms))
+        return {address: found[address] for address in sorted(found.keys() - live)}
+
+    async def forget(self, address: str) -> bool:
+        """Expect the worker at this address no longer. Returns False if it is not missing."""
+        keys = self._keys
+        names = (keys.workers, keys.nodes, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent)
+        arguments = (address, self._settings.worker_timeout_ms)
+        return bool(await self._storage.run(script("forget_worker"), names, arguments))
 
     # --- register ------------------------------------------------------------------------------------------
 
@@ -192,7 +199,7 @@ class Workers:
         keys = self._keys
         node_id, replaced = await self._storage.run(
             script("register_worker"),
-            (keys.workers, keys.nodes, keys.beats, keys.versions, keys.changes, keys.missing),
+            (keys.workers, keys.nodes, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent),
             (
                 host,
                 port,
@@ -224,8 +231,8 @@ class Workers:
         keys = self._keys
         await self._storage.run(
             script("deregister_worker"),
-            (keys.workers, keys.beats, keys.versions, keys.changes),
-            (own.node_id, self._instance),
+            (keys.workers, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent),
+            (own.node_id, self._instance, f"{own.host}:{own.port}"),
         )
 
     async def raise_level(self, durability: Durability, level: int = LEVEL, version: str = VERSIONS[-1]) -> None:
@@ -302,11 +309,11 @@ class Workers:
             self._set_live(others)
 
     async def _send_heartbeat(self, own: Worker) -> bytes:
-        keys = self._keys
+        keys, address = self._keys, f"{own.host}:{own.port}"
         status, version, workers = await self._storage.run(
             script("worker_heartbeat"),
-            (keys.workers, keys.beats, keys.versions, keys.changes, keys.missing),
-            (own.node_id, self._instance, self._settings.worker_timeout_ms, self._version, f"{own.host}:{own.port}"),
+            (keys.workers, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent),
+            (own.node_id, self._instance, self._settings.worker_timeout_ms, self._version, address, NODES_MAX),
         )
         self._heartbeat_s = anyio.current_time()
         if status == b"replaced" and self._own is own:

@@ -1,13 +1,17 @@
 -- deregister_worker: removes a worker that stops. Its address keeps its node id.
 --
--- KEYS     workers beats versions changes
--- ARGV     node_id instance
+-- It is not missing, also if the others have removed it just before.
+--
+-- KEYS     workers beats versions changes missing absent
+-- ARGV     node_id instance address
 -- RETURNS  removed
--- USES     publish_change
+-- USES     clock publish_change
 
+redis.call('HDEL', missing, address)
 local registered = redis.call('HGET', workers, node_id)
 if not registered or cjson.decode(registered).instance ~= instance then return 0 end
 redis.call('HDEL', workers, node_id)
 redis.call('ZREM', beats, node_id)
+redis.call('HSET', absent, address, string.format('%.0f', clock()))
 publish_change(versions, changes, 'workers')
 return 1

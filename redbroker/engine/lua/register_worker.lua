@@ -5,14 +5,16 @@
 --
 -- `listeners` is a JSON array of [name, host, port]. `settings` is a JSON object with hashes of settings, and
 -- `features` one with the levels of Kafka's features.
--- If a worker is missing at another address, and this address is new, this one has replaced it.
+--
+-- A worker that does not just restart replaces the newest missing one. Without one, it stays in `absent`, because the
+-- heartbeat of the worker that it replaces may not have timed out yet.
 --
 -- `replaced` is the instance that had this address before, or empty.
 --
--- KEYS     workers nodes beats versions changes missing
+-- KEYS     workers nodes beats versions changes missing absent
 -- ARGV     host port:int rack instance nodes_max:int listeners settings features
 -- RETURNS  node_id replaced
--- USES     clock publish_change allow_when_full
+-- USES     clock publish_change allow_when_full replaces
 
 allow_when_full(workers)
 local address = host .. ':' .. port
@@ -21,7 +23,10 @@ if not id then
   if redis.call('HLEN', nodes) >= nodes_max then
     local known = redis.call('HGETALL', nodes)
     for i = 1, #known, 2 do
-      if redis.call('HEXISTS', workers, known[i + 1]) == 0 then redis.call('HDEL', nodes, known[i]) end
+      if redis.call('HEXISTS', workers, known[i + 1]) == 0 then
+        redis.call('HDEL', nodes, known[i])
+        redis.call('HDEL', absent, known[i])
+      end
     end
   end
   local used, free = {}, 0
@@ -29,13 +34,25 @@ if not id then
   while used[free] do free = free + 1 end
   id = string.format('%.0f', free)
   redis.call('HSET', nodes, address, id)
-  local other = redis.call('HKEYS', missing)[1]
-  if other then redis.call('HDEL', missing, other) end
+  redis.call('HSET', absent, address, '0')
 end
-redis.call('HDEL', missing, address)
+
+local before = redis.call('HGET', workers, id)
+local place = (redis.call('HDEL', missing, address) == 1 or before) and address
+if not place then
+  local absent_ms, others, newest_ms = redis.call('HGET', absent, address), redis.call('HGETALL', missing), 0
+  for i = 1, #others, 2 do
+    local seen_ms = tonumber(others[i + 1])
+    if seen_ms > newest_ms and replaces(absent_ms, seen_ms) then place, newest_ms = others[i], seen_ms end
+  end
+end
+if place then
+  redis.call('HDEL', missing, place)
+  if redis.call('HEXISTS', nodes, place) == 1 then redis.call('HSET', absent, place, '0') end
+  redis.call('HDEL', absent, address)
+end
 
 local replaced = ''
-local before = redis.call('HGET', workers, id)
 if before then
   local other = cjson.decode(before).instance
   if other ~= instance then replaced = other end

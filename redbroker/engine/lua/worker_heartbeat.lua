@@ -1,6 +1,7 @@
 -- worker_heartbeat: stores the heartbeat of a worker, and removes workers whose heartbeat has timed out.
 --
--- `missing` lists these for a day: they were killed or cannot reach Redis, because a worker that stops deregisters.
+-- `missing` lists these, up to `nodes_max`: they were killed or cannot reach Redis, because a worker that stops
+-- deregisters. One is not listed if another worker has started in its place since its last heartbeat.
 --
 -- If no worker has sent a heartbeat for the whole timeout, Redis was unreachable or its clock jumped. Then every
 -- worker gets another timeout. A heartbeat in the future means that the clock was set back, and counts as now.
@@ -8,10 +9,22 @@
 -- `status` is "alive", "expired" (the worker must register again) or "replaced" (another process has its address). If
 -- Redis was emptied, a worker with another address can have this node id: then it is "expired", too.
 --
--- KEYS     workers beats versions changes missing
--- ARGV     node_id instance timeout_ms:int known address
+-- KEYS     workers beats versions changes missing absent
+-- ARGV     node_id instance timeout_ms:int known address nodes_max:int
 -- RETURNS  status version workers
--- USES     clock publish_change list_workers allow_when_full
+-- USES     clock publish_change list_workers allow_when_full replaces
+
+local function address_of(worker) return string.format('%s:%.0f', worker.host, worker.port) end
+
+local function is_replaced(seen_ms)
+  for _, stored in ipairs(redis.call('HVALS', workers)) do
+    local is_known, other = pcall(cjson.decode, stored) -- an unknown form must not stop all heartbeats
+    local is_later = is_known and type(other) == 'table' and (tonumber(other.started_ms) or 0) > seen_ms
+    if is_later and replaces(redis.call('HGET', absent, address_of(other)), seen_ms) then
+      return redis.call('HDEL', absent, address_of(other))
+    end
+  end
+end
 
 allow_when_full(workers)
 local registered = redis.call('HGET', workers, node_id)
@@ -20,7 +33,7 @@ if registered then
   local worker = cjson.decode(registered)
   if worker.instance == instance then
     status = 'alive'
-  elseif string.format('%s:%.0f', worker.host, worker.port) == address then
+  elseif address_of(worker) == address then
     status = 'replaced'
   end
 end
@@ -37,11 +50,12 @@ if status == 'alive' then redis.call('ZADD', beats, now, node_id) end
 
 local dead = redis.call('ZRANGEBYSCORE', beats, '-inf', '(' .. string.format('%.0f', now - timeout_ms))
 for _, id in ipairs(dead) do
-  local worker = redis.call('HGET', workers, id)
-  if worker then
-    worker = cjson.decode(worker)
-    redis.call('HSET', missing, string.format('%s:%.0f', worker.host, worker.port), string.format('%.0f', now))
-    redis.call('PEXPIRE', missing, 86400000)
+  local worker, seen_ms = redis.call('HGET', workers, id), tonumber(redis.call('ZSCORE', beats, id))
+  if worker and is_replaced(seen_ms) then
+    redis.call('HSET', absent, address_of(cjson.decode(worker)), '0')
+  elseif worker and redis.call('HLEN', missing) < nodes_max then
+    redis.call('HSET', missing, address_of(cjson.decode(worker)), string.format('%.0f', seen_ms))
+    redis.call('PERSIST', missing) -- earlier versions let it expire
   end
   redis.call('HDEL', workers, id)
   redis.call('ZREM', beats, id)

@@ -106,16 +106,18 @@ async def test_the_heartbeat_of_a_worker_removes_dead_ones(storage, valkey):
     await dead.register("h", 2)
     await alive.refresh()
     assert len(alive.live()) == 2
+    pass_time(valkey, 2 * TIMEOUT_MS)  # the next heartbeat renews both
+    await alive.refresh()
     age(valkey, dead.node_id, TIMEOUT_MS - 10_000)
     await alive.refresh()
     assert len(alive.live()) == 2
     age(valkey, dead.node_id, 10_001)
-    assert await alive.missing() == []
+    assert await alive.missing() == {}
     await alive.refresh()
     assert alive.live() == (Worker(0, "h", 1),)
-    assert await alive.missing() == ["h:2"]
+    assert list(await alive.missing()) == ["h:2"]
     await dead.refresh()  # it joins again
-    assert await alive.missing() == []
+    assert await alive.missing() == {}
 
 
 async def test_workers_see_when_the_certificates_of_others_end(storage):
@@ -130,23 +132,94 @@ async def test_workers_see_when_the_certificates_of_others_end(storage):
     assert other.certificates() == {"h:1": 1_900_000_000}
 
 
-async def test_workers_that_were_stopped_or_replaced_are_not_missing(storage, valkey):
-    killed, stopped, other = workers(storage), workers(storage), workers(storage)
-    await killed.register("h", 1)
-    await stopped.register("h", 2)
-    await stopped.deregister()
-    age(valkey, killed.node_id, TIMEOUT_MS + 1)
-    await other.refresh()
-    assert await other.missing() == ["h:1"]  # no worker is left that could remove it
-    await stopped.register("h", 2)
-    await stopped.refresh()
-    age(valkey, killed.node_id, TIMEOUT_MS + 1)
-    await stopped.refresh()
-    valkey.command("HSET", KEYS.missing, "h:9", 1_800_000_000)  # since long ago
-    assert await stopped.missing() == ["h:1"]
-    valkey.command("HDEL", KEYS.missing, "h:9")
-    await other.register("h", 3)
-    assert await stopped.missing() == []
+STORIES = {
+    "it is killed": ("kill 2, notice", [2]),
+    "it stays missing": ("kill 2, notice, later", [2]),
+    "it returns": ("kill 2, notice, start 2", []),
+    "it is stopped": ("stop 2, notice", []),
+    "it is stopped after a long pause": ("kill 2, notice, stop 2", []),
+    "a rolling update": ("stop 2, start 2, stop 3, start 3, notice", []),
+    "a rolling update to new addresses": ("start 4, stop 2, start 5, stop 3, notice", []),
+    "it is replaced": ("kill 2, notice, start 4", []),
+    "it is replaced before its timeout": ("kill 2, start 4, notice", []),
+    "it is replaced at an old address": ("stop 3, later, kill 2, notice, start 3", []),
+    "the same before its timeout": ("stop 3, later, kill 2, start 3, notice", []),
+    "the address of a replaced one is used again": ("kill 2, start 4, notice, kill 3, notice, start 2", []),
+    "one replaces only one": ("kill 2, kill 3, start 4, notice", [3]),
+    "also in two steps": ("kill 2, notice, kill 3, start 4, notice", [3]),
+    "one that was added before replaces none": ("start 4, later, kill 2, notice", [2]),
+    "a restart of another replaces none": ("kill 2, notice, stop 3, later, start 3", [2]),
+    "neither does one that began just before": ("stop 3, kill 2, start 3, notice", [2]),
+    "nor one after a kill": ("kill 2, kill 3, start 3, notice", [2]),
+    "it is forgotten": ("kill 2, kill 3, notice, forget 2", [3]),
+    "the last ones are killed": ("kill 1, kill 2, kill 3, notice", [1, 2, 3]),
+    "one of them is forgotten": ("kill 1, kill 2, kill 3, notice, forget 1", [2, 3]),
+    "they are replaced much later": ("kill 1, kill 2, kill 3, later, start 4, start 5, start 6, notice", []),
+}
+"""What happens to the workers 1, 2 and 3, and which are missing then. `notice`: the timeout is over."""
+
+
+def pass_time(valkey: Any, ms: int) -> None:
+    """Make all stored times older."""
+    valkey.command(
+        "EVAL",
+        """local function each(key, change)
+          local all = redis.call('HGETALL', key)
+          for i = 1, #all, 2 do redis.call('HSET', key, all[i], change(all[i + 1])) end
+        end
+        local function older(time) return string.format('%.0f', math.max(0, time - ARGV[1])) end
+        each(KEYS[1], older)
+        each(KEYS[2], older)
+        each(KEYS[3], function(stored) return (stored:gsub('("started_ms":)(%d+)', function(name, time)
+          return name .. older(time) end)) end)
+        for _, id in ipairs(redis.call('ZRANGE', KEYS[4], 0, -1)) do
+          redis.call('ZINCRBY', KEYS[4], -ARGV[1], id)
+        end""",
+        4, KEYS.missing, KEYS.absent, KEYS.workers, KEYS.beats, ms,
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("story", STORIES)
+async def test_which_workers_are_missing(storage, valkey, story):
+    (steps, expected), started, alive, app = STORIES[story], {}, set(), workers(storage)
+    for step in f"start 1, start 2, start 3, {steps}".split(", "):
+        verb, _, port = step.partition(" ")
+        if verb == "start":
+            started[port] = workers(storage)
+            await started[port].register("h", int(port))
+            alive.add(port)
+        elif verb == "stop":
+            await started[port].deregister()
+        elif verb == "forget":
+            assert await app.forget(f"h:{port}")
+        alive -= {port} if verb in ("stop", "kill") else set()
+        pass_time(valkey, {"notice": TIMEOUT_MS + 1, "later": 40 * 86_400_000}.get(verb, 10))
+        now_ms = time.time_ns() // 1_000_000
+        for each in alive:
+            valkey.command("ZADD", KEYS.beats, now_ms, started[each].node_id)
+        for each in alive:
+            await started[each].refresh()
+    await app.refresh()
+    assert list(await app.missing()) == [f"h:{port}" for port in expected]
+    assert valkey.command("PTTL", KEYS.missing) < 0
+    for port in alive:
+        assert not await app.forget(f"h:{port}")
+
+
+async def test_what_is_stored_about_missing_workers_has_a_limit(storage, valkey, monkeypatch):
+    monkeypatch.setattr(module, "NODES_MAX", 3)
+    alive, others = workers(storage), [workers(storage) for _ in range(5)]
+    for port in range(10, 20):
+        await alive.register("h", port)
+        await alive.deregister()
+    assert valkey.command("HLEN", KEYS.absent) <= 3
+    for port, each in enumerate([alive, *others]):
+        await each.register("h", port)
+    valkey.command("DEL", KEYS.absent)  # none of them replaces another
+    for each in others:
+        age(valkey, each.node_id, TIMEOUT_MS + 1)
+    await alive.refresh()
+    assert len(await alive.missing()) == 3
 
 
 async def test_a_worker_that_was_removed_by_mistake_joins_again_with_its_id(storage, valkey, caplog):

@@ -161,6 +161,22 @@ def fill(worker: Process, storage: str) -> None:
         fill_security(admin, storage)
     if HAS_AUDIT:
         fill_audit(worker, storage)
+    if (Path(redbroker.__file__).parent / "engine" / "lua" / "forget_worker.lua").exists():
+        asyncio.run(fill_workers(storage))
+
+
+async def fill_workers(storage: str) -> None:
+    """A worker that was stopped, and missing ones. Each later worker on a new port replaces one of them."""
+    from redbroker.config import Settings
+    from redbroker.engine import Engine
+    from redbroker.engine.keys import MetaKeys
+
+    async with Engine.open(Settings(storage_url=storage)) as engine:
+        await engine.workers.register("127.0.0.1", 1)
+        await engine.workers.deregister()
+        missing = MetaKeys(engine.settings.key_prefix).missing
+        for port in range(2, 12):
+            await engine.storage.call(missing, "HSET", missing, f"127.0.0.1:{port}", YEAR_2020_MS + port)
 
 
 def fill_logs(address: str, admin: Any) -> None:
