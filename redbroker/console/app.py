@@ -11,6 +11,7 @@ from starlette.middleware import Middleware
 from starlette.routing import Mount
 
 from redbroker.broker.http.prefix import Prefixed
+from redbroker.broker.http.unknown import is_browser
 from redbroker.console import (
     acls,
     audit,
@@ -105,15 +106,19 @@ class SafeHeaders:
         await self._app(scope, receive, send_with_headers)
 
 
-def _known_error(request: Request, error: Exception) -> Response:
+async def _known_error(request: Request, error: Exception) -> Response:
+    if status_of(error) == 404 and is_browser(request):
+        return await find.not_found(request, sentence_of(error))
     code = error.code.name if isinstance(error, KafkaError) else ""
     return page(request, "error.html", status_of(error), sentence=sentence_of(error), code=code)
 
 
-def _http_error(request: Request, error: Exception) -> Response:
+async def _http_error(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     unknown = error.detail == HTTPException(404).detail  # no route has this path
     sentence = "There is no such page." if unknown else error.detail
+    if error.status_code == 404 and is_browser(request):
+        return await find.not_found(request, sentence)
     return page(request, "error.html", error.status_code, sentence=sentence, code="")
 
 

@@ -33,6 +33,7 @@ from redbroker.broker.connections.handshakes import Handshakes
 from redbroker.broker.connections.tls_transport import CHUNK_BYTES, TlsTransport
 from redbroker.broker.http.console_login import ConsoleLogin
 from redbroker.broker.http.login import HttpLogin
+from redbroker.broker.http.unknown import no_console
 from redbroker.security.addresses import machine_of
 
 if TYPE_CHECKING:
@@ -43,10 +44,6 @@ if TYPE_CHECKING:
 __all__ = ["HttpServer"]
 
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
-NO_CONSOLE = (
-    "The console is off on this port. With --workers, only the first worker has it, on the lowest HTTP port."
-    " Otherwise, start the worker with REDBROKER_CONSOLE=read, or write to allow changes.\n"
-)
 CONNECTION_S_MAX = 30
 """A connection serves one request, and is closed after this time."""
 CONNECTIONS_MAX = 1_000
@@ -80,17 +77,14 @@ def application(health: Health, metrics_text: MetricsText) -> Starlette:
     async def metrics(_: Request) -> Response:
         return Response(await metrics_text(), media_type=PROMETHEUS_TEXT)
 
-    async def no_console(_: Request) -> Response:
-        return PlainTextResponse(NO_CONSOLE, 404)
-
     return Starlette(
         routes=[
             Route("/livez", livez),
             Route("/readyz", readyz),
             Route("/healthz", healthz),
             Route("/metrics", metrics),
-            Route("/", no_console),
-        ]
+        ],
+        exception_handlers={404: no_console},
     )
 
 

@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 
 import anyio
+import httpx
 import orjson
 import pytest
 
@@ -28,6 +29,21 @@ async def test_a_running_worker_is_alive_and_ready() -> None:
         status, body = await response_to(server, "/healthz")
         assert (status, orjson.loads(body)["node_id"]) == (200, 7)
         assert (await response_to(server, "/nothing"))[0] == 404
+
+
+async def test_without_the_console_a_browser_gets_a_page_and_a_script_a_line() -> None:
+    async with serving_raw(http_port=0) as server, httpx.AsyncClient(verify=False) as client:
+        client.base_url = httpx.URL(f"http://127.0.0.1:{port_of(server)}")
+        for accept in ("*/*", "text/html, image/gif, image/jpeg, *; q=.2, */*; q=.2"):  # curl and Java
+            unknown, root = [await client.get(path, headers={"Accept": accept}) for path in ("/topics", "/")]
+            assert (unknown.status_code, unknown.text, root.status_code) == (404, "Not Found", 404)
+            assert root.text.startswith("The console is off on this port. With --workers")
+        for path in ("/", "/topics"):
+            page = await client.get(path, headers={"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"})
+            assert (page.status_code, page.headers["content-type"]) == (404, "text/html; charset=utf-8")
+            assert "REDBROKER_CONSOLE=read" in page.text
+        for link in re.findall('href="([^"]*)"', page.text):
+            assert (await client.get(link)).status_code == 200
 
 
 async def test_a_draining_worker_is_alive_but_not_ready(stage: Stage) -> None:
