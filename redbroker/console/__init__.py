@@ -10,7 +10,8 @@ for it. `redbroker console` runs the same application without a worker.
     access.py         who may see and change what
     rendering.py      templates; faults.py has the look of errors, listing.py that of lists
     overview.py, topics.py, messages.py, groups.py, dead_letters.py      one module per page
-    scanning.py       reads and searches a topic in both directions; matching.py has what a search looks for
+    scanning.py       reads and searches a topic in both directions; matching.py and fields.py: what it looks for
+    problems.py       what is wrong now; checkup.py runs the checks of `redbroker doctor` for it
     values.py         how JSON, text and other bytes look
     history.py        rates and lag of the last hour; charts.py returns them as JSON
     templates/        HTML (Jinja); each page is complete without JavaScript

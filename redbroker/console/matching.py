@@ -1,4 +1,4 @@
-"""What a search looks for: a text, a regular expression or a key.
+"""What a search looks for: a text, a regular expression or a key. fields.py adds fields of JSON.
 
 A search is fast because it looks at many records at once: `find` runs over the bytes of whole batches. It may stop at
 too many records, but never misses one. `matches` then checks the record that it has found.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
@@ -17,7 +17,7 @@ import re2
 from redbroker.errors import UsageError
 from redbroker.wire.record_set import Record, to_varint
 
-__all__ = ["EVERYTHING", "Kind", "Pattern", "pattern"]
+__all__ = ["CHARS_MAX", "EVERYTHING", "Kind", "Pattern", "pattern"]
 
 Kind = Literal["text", "regex", "key"]
 
@@ -46,6 +46,8 @@ class Pattern:
     """Checks a record."""
     place: Callable[[bytes], int] = lambda data: 0
     """Returns where a key or value matches, or -1."""
+    prepare: Callable[[list[Record]], Awaitable[None]] | None = None
+    """Loads what `matches` needs for these records. Raises KafkaError if it cannot."""
 
 
 EVERYTHING = Pattern(lambda data, at: at if at < len(data) else -1, lambda record: True)
@@ -58,7 +60,7 @@ def pattern(words: str, kind: str = "text", *, ignore_case: bool = True) -> Patt
     Raises `UsageError` if a regular expression is wrong. It has the syntax of RE2, which needs linear time.
     """
     if kind not in get_args(Kind):
-        raise UsageError(f"by = {kind} is unknown; fix: use {', '.join(get_args(Kind))}")
+        raise UsageError(f"by = {kind} is unknown; fix: use {', '.join(get_args(Kind))} or field")
     if len(words) > CHARS_MAX:
         raise UsageError(
             f"The text to search for is longer than {CHARS_MAX:,} characters; fix: search for a part of it."

@@ -12,6 +12,7 @@ from starlette.routing import Route
 
 from redbroker.console.access import Right
 from redbroker.console.context import console_of, from_console, topic_of, visitor_of
+from redbroker.console.fields import field_pattern
 from redbroker.console.matching import pattern
 from redbroker.console.query import UNKNOWN, Query
 from redbroker.console.rendering import page
@@ -52,9 +53,16 @@ async def messages(request: Request) -> Response:
         query = replace(query, read=0, found=0, ms=0)  # a link could say that a search has found nothing
     if topic.partitions > PARTITIONS_MAX and query.partition is None:
         query = replace(query, partition=0)
-    part = await _part(console, topic, query) if visitor.allows(Right.READ_TOPIC, topic.name) else None
+    if not query.at:
+        await console.history.refresh()  # for the summary
+    part, wrong = None, ""
+    try:
+        part = await _part(console, topic, query) if visitor.allows(Right.READ_TOPIC, topic.name) else None
+    except UsageError as error:  # the form keeps what was typed
+        wrong = str(error)
     return page(
-        request, "messages.html", topic=topic, query=query, part=part, partitions_max=PARTITIONS_MAX,
+        request, "messages.html", 400 if wrong else 200, topic=topic, query=query, part=part, wrong=wrong,
+        partitions_max=PARTITIONS_MAX,
         may_send=visitor.changes(Right.WRITE_TOPIC, topic.name),
     )  # fmt: skip
 
@@ -62,7 +70,10 @@ async def messages(request: Request) -> Response:
 async def _part(console: Console, topic: Topic, query: Query) -> dict[str, Any]:
     """Read the messages for one request, and say how the page continues."""
     began_s = time.monotonic()
-    wanted = pattern(query.q, query.by, ignore_case=not query.case)
+    if query.by == "field":
+        wanted = field_pattern(console, query.field, query.q, ignore_case=not query.case)
+    else:
+        wanted = pattern(query.q, query.by, ignore_case=not query.case)
     if query.partition is not None and not 0 <= query.partition < topic.partitions:
         raise UsageError(topic.partition_error(query.partition))
     partitions = range(topic.partitions) if query.partition is None else [query.partition]
@@ -79,7 +90,8 @@ async def _part(console: Console, topic: Topic, query: Query) -> dict[str, Any]:
     if not new_only:
         starts |= {partition: offset for partition, offset in given.items() if partition in bounds}
     floors = ends | given if new_only else None
-    scan = Scan(console.engine, topic, starts, bounds, wanted, backwards=backwards, floors=floors)
+    within = await _until(console, topic, query, bounds) if query.until else bounds
+    scan = Scan(console.engine, topic, starts, within, wanted, backwards=backwards, floors=floors)
     got = await scan.page(ROWS if query.live else ROWS - query.found % ROWS, SEARCH_S)
     read, found = query.read + got.read, query.found + len(got.found)
     ms = query.ms + round((time.monotonic() - began_s) * 1_000)
@@ -106,6 +118,18 @@ async def _part(console: Console, topic: Topic, query: Query) -> dict[str, Any]:
         "read": read,
         "count": found,
         "seconds": ms / 1_000,
+    }
+
+
+async def _until(console: Console, topic: Topic, query: Query, bounds: dict[int, Bounds]) -> dict[int, Bounds]:
+    """The logs as if each ended before its first message at or after the end time."""
+    start, end = Position.parse(query.start), Position.parse(f"@{query.until}")
+    if start.kind == "time" and start.value >= end.value:
+        raise UsageError("The end is not after the beginning; fix: choose a later time for Until, or clear it.")
+    ends = await resolve(console.engine, topic, end, bounds, until=True)
+    return {
+        partition: bound._replace(last_stable_offset=min(bound.last_stable_offset, ends[partition]))
+        for partition, bound in bounds.items()
     }
 
 

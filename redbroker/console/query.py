@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
 from redbroker.errors import UsageError
+from redbroker.operations.moments import moment_ms
 
 if TYPE_CHECKING:
     from redbroker.engine.cluster.topic import Topic
@@ -37,25 +39,35 @@ class Query:
     found: int = 0
     ms: int = 0
     """What earlier parts have read and found, and how long that took."""
+    field: str = ""
+    """The field of JSON values that must equal `q`, if `by` is `field`."""
+    until: str = ""
+    """The time before which the list ends, in UTC as ISO 8601; empty without one."""
+
+    @property
+    def searches(self) -> bool:
+        """True if only some messages are wanted."""
+        return bool(self.q or self.field)
 
     @classmethod
     def of(cls, params: Mapping[str, str]) -> Query:
-        """Read the parameters of a URL. Raises `UsageError` if a number is wrong."""
+        """Read the parameters of a URL. Raises `UsageError` if a number or the end time is wrong."""
         live = bool(params.get("live"))
         start = "end" if live else params.get("from") or "end"  # a live view adds new messages at the top
         if start == "offset":
             start = params.get("offset") or "start"
         elif start == "time":
             moment = params.get("time", "")
-            # Browsers send no time zone. Without scripts, all times on the pages are UTC.
-            start = f"@{moment}+00:00" if re.fullmatch(r"\d{4}-\d\d-\d\dT[\d:.]+", moment) else f"@{moment}"
-            start = start if moment else "end"
+            start = f"@{_with_zone(moment)}" if moment else "end"
+        by = params.get("by") or "text"
+        until = _until(params["until"]) if params.get("until") and not live else ""
         try:
             return cls(
                 start, _number(params["partition"]) if params.get("partition") else None,
-                params.get("q", ""), params.get("by") or "text", bool(params.get("case")), live,
+                params.get("q", ""), by, bool(params.get("case")), live,
                 tuple(_number(each) for each in params["at"].split(".")) if params.get("at") else (),
-                *(_number(params.get(name) or "0") for name in ("read", "found", "ms")),
+                _number(params.get("read") or "0"), _number(params.get("found") or "0"),
+                _number(params.get("ms") or "0"), params.get("field", "") if by == "field" else "", until,
             )  # fmt: skip
         except ValueError as error:
             raise UsageError(f"The address of this page has a wrong number: {error}.") from None
@@ -74,6 +86,8 @@ class Query:
             "partition": "" if new.partition is None else str(new.partition),
             "q": new.q,
             "by": new.by if new.by != "text" else "",
+            "field": new.field,
+            "until": new.until,
             "case": "1" if new.case else "",
             "live": "1" if new.live else "",
             "at": ".".join(map(str, new.at)),
@@ -83,6 +97,20 @@ class Query:
         }
         kept = {name: word for name, word in words.items() if word}
         return f"/topics/{topic.name}" + (f"?{urlencode(kept)}" if kept else "")
+
+
+def _with_zone(moment: str) -> str:
+    """Browsers send no time zone. Without scripts, all times on the pages are UTC."""
+    return f"{moment}+00:00" if re.fullmatch(r"\d{4}-\d\d-\d\dT[\d:.]+", moment) else moment
+
+
+def _until(word: str) -> str:
+    """Return an end time in the form of `Query.until`."""
+    try:
+        moment = datetime.fromtimestamp(moment_ms(_with_zone(word), UTC) / 1_000, UTC)
+    except (ValueError, OverflowError, OSError):
+        raise UsageError("The end is not a time; fix: write it as until=2026-01-31T12:00:00Z.") from None
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _number(word: str) -> int:

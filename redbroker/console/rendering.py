@@ -13,6 +13,7 @@ from redbroker.broker.http.prefix import with_prefix
 from redbroker.console.access import Right
 from redbroker.console.context import console_of, from_console, visitor_of
 from redbroker.console.files import url_of
+from redbroker.console.summary import summary_of
 from redbroker.operations.wording import age, counted, size
 
 if TYPE_CHECKING:
@@ -43,6 +44,7 @@ def clock(time_ms: int | None) -> str:
 
 TEMPLATES.globals["static"] = url_of
 TEMPLATES.globals["Right"] = Right
+TEMPLATES.globals["summary_of"] = summary_of
 TEMPLATES.filters.update(size=size, age=age, counted=counted, number=number, clock=clock)
 
 

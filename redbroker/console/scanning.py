@@ -184,7 +184,9 @@ class Scan:
         span, enough, paused_s = range(first, last), len(lane.found) + count, self._now()
         for stored in reversed(batches) if self._backwards else batches:
             for found, border in self._search(lane.partition, stored, span):
-                inside = [record for record in found if record.offset in span]
+                inside = await self._matching(lane, [record for record in found if record.offset in span])
+                if lane.failed:
+                    return
                 lane.found.extend(inside)
                 self._held += sum(len(record.value or b"") for record in inside)
                 lane.at = min(max(first, border.offset + (not self._backwards)), last)
@@ -200,6 +202,23 @@ class Scan:
                 paused_s = self._now()
         lane.at = first if self._backwards else last
         lane.window_bytes = min(2 * lane.window_bytes, WINDOW_BYTES_MAX)
+
+    async def _matching(self, lane: Lane, records: list[Record]) -> list[Record]:
+        """The records that match. If that cannot be known, the partition stays where it is for the next page."""
+        try:
+            if self._pattern.prepare:
+                await self._pattern.prepare(records)
+        except KafkaError as error:
+            lane.failed = True
+            self._faults.append(f"Partition {lane.partition} cannot be searched: {error.message}")
+            return []
+        found = []
+        for record in records:
+            try:
+                found += [record] * self._pattern.matches(record)
+            except MemoryError:
+                self._faults.append(f"Message {lane.partition}:{record.offset} is too large to be searched.")
+        return found
 
     def _edge_ms(self, stored: StoredBatch, known: float) -> float:
         """The time up to which a partition is read, if this batch is the last one of a window."""
@@ -254,7 +273,7 @@ class Scan:
         return hide_aborted(result.batches, result.aborted) if result.aborted else result.batches
 
     def _search(self, partition: int, stored: StoredBatch, span: range) -> Iterator[tuple[list[Record], Record]]:
-        """Search a batch in the direction of the scan, in blocks. Yields their matching records, and their last one."""
+        """Search a batch in the direction of the scan, in blocks. Yields the records that may match, and the last."""
         try:
             header = read_header(stored.batch)
             if header.control:
@@ -269,7 +288,7 @@ class Scan:
                 block = range(start, min(start + BLOCK, count))
                 if self._backwards:
                     block = range(count - block.stop, count - block.start)
-                found = self._matching(payload, block)
+                found = self._candidates(payload, block)
                 yield (
                     (found[::-1], payload.record(block[0])) if self._backwards else (found, payload.record(block[-1]))
                 )
@@ -278,17 +297,15 @@ class Scan:
         except MemoryError:
             self._damaged(partition, stored, "they need more memory than the console may use.")
 
-    def _matching(self, payload: Payload, block: range) -> list[Record]:
-        """The records of a block that match, in the order of their offsets."""
+    def _candidates(self, payload: Payload, block: range) -> list[Record]:
+        """The records of a block that may match, in the order of their offsets."""
         starts, found = payload.starts, []
         begin = starts[block.start]
         data = payload.data[begin : starts[block.stop]]
         place = block.start
         while place < block.stop and (hit := self._pattern.find(data, starts[place] - begin)) >= 0:
             place = bisect_right(starts, begin + hit, place, block.stop) - 1
-            record = payload.record(place)
-            if self._pattern.matches(record):
-                found.append(record)
+            found.append(payload.record(place))
             place += 1
         return found
 

@@ -59,11 +59,10 @@ async def partitions(request: Request) -> Response:
 
 
 async def groups(request: Request) -> Response:
-    """`/topics/NAME/groups`."""
-    topic, history, visitor = await topic_of(request), console_of(request).history, visitor_of(request)
-    await history.refresh()
-    rows = [row for row in history.lag_rows if row["topic"] == topic.name and visitor.sees_lag(row)]
-    return page(request, "topic_groups.html", topic=topic, rows=rows)
+    """`/topics/NAME/groups`. The other pages of the topic renew their summary from this one."""
+    topic = await topic_of(request)
+    await console_of(request).history.refresh()
+    return page(request, "topic_groups.html", topic=topic)
 
 
 def meaning(name: str, value: str | None) -> str:

@@ -79,6 +79,12 @@ LISTS = [
     ("q=k5&by=key", 5, 1),
     ("q=^t1.5$&by=regex", 115, 2),
     ("q=t7&from=start", 7, 11),
+    ("by=field&field=order&q=7", 7, 1),
+    ("until=2026-01-15T08:00:10", 9, 10),
+    ("until=2026-01-15T09:01:00%2B01:00", 59, ROWS),
+    ("until=2099-01-01T00:00", 119, ROWS),
+    ("from=time&time=2026-01-15T08:01:40&until=2026-01-15T08:01:45", 100, 5),
+    ("from=start&q=t7&until=2026-01-15T08:01:12", 7, 3),
     ("at=-1.0.0", 117, 40),
     ("from=30&at=-1.40.40", 90, 10),
 ]
@@ -86,6 +92,10 @@ LISTS = [
 WRONG = [
     ("q=a(&by=regex", "not a regular expression"),
     ("partition=9", "partition"),
+    ("by=field&q=7", "The field has no name"),
+    ("until=noon", "The end is not a time"),
+    ("until=999999999999999", "The end is not a time"),
+    ("from=@2026-01-15T08:01Z&until=2026-01-15T08:00", "The end is not after the beginning"),
     ("from=yesterday", "is not a position"),
     ("at=1.x.2", "wrong number"),
     ("at=1.2", "number of partitions has changed"),
@@ -101,6 +111,23 @@ def test_positions_partitions_and_searches(site: Site) -> None:
         response = site.get("/topics/orders?" + query)
         assert response.status_code == 400, query
         assert sentence in response.text
+
+
+def test_a_field_and_an_end_in_local_time_stay_in_the_url_and_on_later_pages(site: Site, chromium: Any) -> None:
+    site.run(filled(120))
+    with chromium.new_context(base_url=site.url, timezone_id="Europe/Berlin") as context:
+        tab = context.new_page()
+        tab.goto("/topics/orders?from=start")
+        tab.locator("[name=by]").select_option("field")
+        tab.locator("[name=field]").fill("order")
+        tab.get_by_label("Until").fill("2026-01-15T09:01:10")
+        tab.get_by_role("button", name="Show").click()
+        tab.wait_for_url("**/orders?by=field&field=order&from=start&until=2026-01-15T08%3A01%3A10.000Z")
+        tab.get_by_role("link", name="Continue the search").click()
+        tab.get_by_text("Read 70 of 70 messages, 70 found").wait_for()
+        tab.wait_for_load_state()
+        assert orders(tab.locator("#rows").inner_text()) == list(range(50, 70))
+        assert tab.get_by_label("Until").input_value() == "2026-01-15T09:01:10"
 
 
 def test_a_live_view_has_only_new_messages(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -204,7 +231,7 @@ def test_times_are_those_of_the_browser(site: Site, chromium: Any) -> None:
     context = chromium.new_context(base_url=site.url, timezone_id="Asia/Tokyo")
     page = context.new_page()
     page.goto("/topics/orders?from=start")
-    assert page.locator("time").first.inner_text() == "2026-01-15 17:00:00.000"  # 08:00 UTC
+    assert page.locator("#rows time").first.inner_text() == "2026-01-15 17:00:00.000"  # 08:00 UTC
     page.get_by_label("From").select_option("a time")
     page.get_by_role("textbox", name="Time").fill("2026-01-15T17:01:30")
     page.get_by_role("button", name="Show").click()

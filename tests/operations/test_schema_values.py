@@ -119,6 +119,10 @@ def test_the_console_shows_json(valkey: Server, monkeypatch: pytest.MonkeyPatch)
         assert "Value binary" in site.text("/topics/orders/messages/0/4")
         assert site.get("/topics/orders/messages/0/2/value").content[5:] == VALUES[2].encode()
         assert "Correct the value" not in site.text("/dead-letters/dead/0/2")  # that would drop the id
+    with running_console(valkey.url) as site:  # it knows no schema yet
+        for search, offset in {"id&q=1": 0, "total.cents&q=7": 1, "state&q=paid": 1, "id&q=3": 2}.items():
+            page = site.get(f"/topics/orders?by=field&field={search}").text
+            assert (", 1 found" in page, f"/messages/0/{offset}" in page) == (True, True), search
 
 
 @pytest.mark.usefixtures("stored")
@@ -130,6 +134,9 @@ def test_pages_do_not_wait_for_a_registry_that_hangs(
     with running_console(valkey.url, schema_registry_timeout_ms=60_000) as site:
         for path in PAGES:
             assert f"registry {registry.name} has not responded yet. Messages with a schema" in site.text(path)
+        search = site.text("/topics/orders?by=field&field=id&q=1")
+        assert "Partition 0 cannot be searched: The schema registry" in search
+        assert "Nothing found" not in search
     assert registry.failed <= 1
 
 

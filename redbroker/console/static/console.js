@@ -94,10 +94,11 @@ for (const form of document.querySelectorAll("form[data-times]")) {
     if (field.dataset.time && !isNaN(moment)) field.value = local(moment).slice(0, 19).replace(" ", "T");
   }
   form.addEventListener("formdata", ({ formData }) => {
-    const start = formData.get("from");
+    const start = formData.get("from"), by = formData.get("by");
     for (const [name, value] of [...formData]) {
-      if (!value || (["time", "offset"].includes(name) && name !== start)) formData.delete(name);
-      else if (name === "time") formData.set(name, new Date(value).toISOString());
+      const isHidden = (["time", "offset"].includes(name) && name !== start) || (name === "field" && by !== name);
+      if (!value || isHidden) formData.delete(name);
+      else if (name === "time" || name === "until") formData.set(name, new Date(value).toISOString());
     }
   });
 }

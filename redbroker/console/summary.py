@@ -1,0 +1,49 @@
+"""What each page of a topic begins with: its size, rate, retention and groups. It is from the newest sample."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from redbroker.console.access import Right
+from redbroker.console.history import TopicState
+from redbroker.kafka_configs.types import LONG_MAX
+from redbroker.operations.topics import readable_configs
+from redbroker.operations.wording import age, size
+
+if TYPE_CHECKING:
+    from redbroker.console.access import Visitor
+    from redbroker.console.context import Console
+    from redbroker.engine.cluster.topic import Topic
+
+__all__ = ["Summary", "summary_of"]
+
+
+class Summary(NamedTuple):
+    """A topic as one visitor may see it."""
+
+    state: TopicState
+    retention: Sequence[str]
+    """What ends the life of messages, the most important first. Empty without the right to see configs."""
+    groups: Sequence[Mapping[str, Any]]
+    """Rows of `redbroker lag`, the largest lag first."""
+
+
+def summary_of(console: Console, visitor: Visitor, topic: Topic) -> Summary:
+    """Return the summary. It asks Redis nothing."""
+    history, retention = console.history, list[str]()
+    if visitor.allows(Right.DESCRIBE_CONFIGS_TOPIC, topic.name):
+        retention = retention_of({each.name: each.value or "" for each in readable_configs(console.engine, topic)})
+    groups = [row for row in history.lag_rows if row["topic"] == topic.name and visitor.sees_lag(row)]
+    return Summary(history.topics.get(topic.name, TopicState()), retention, groups)
+
+
+def retention_of(configs: Mapping[str, str]) -> list[str]:
+    """`["7 d", "1.0 GiB per partition", "compacted"]`, or `["no limit"]`."""
+    found, policy = [], configs["cleanup.policy"]
+    if "delete" in policy:
+        if 0 <= (time_ms := int(configs["retention.ms"])) < LONG_MAX:
+            found.append(age(time_ms / 1_000).partition(" 0 ")[0])
+        if 0 <= (nbytes := int(configs["retention.bytes"])) < LONG_MAX:
+            found.append(f"{size(nbytes)} per partition")
+    return found + ["compacted"] * ("compact" in policy) or ["no limit"]
