@@ -53,7 +53,6 @@ def page(request: Request, template: str, status: int = 200, **values: Any) -> H
     console = console_of(request)
     text = TEMPLATES.get_template(template).render(
         console=console, visitor=visitor_of(request), path=request.url.path, now_ms=time.time_ns() // 1_000_000,
-        paths={route.path for route in request.app.routes},
         result=request.query_params.get("result", "") if from_console(request) else "", **values,
     )  # fmt: skip
     return HTMLResponse(with_prefix(text, request.scope), status)
