@@ -51,7 +51,13 @@ WORKERS_ONLY = frozenset(
         "tier_url", "tier_object_bytes", "tier_upload_ms", "tier_cache_bytes",
     }
 )  # fmt: skip
-"""Settings that only workers and voters use. The SDK uses the others, too."""
+"""Settings that only workers and voters use. The SDK uses the others, too, except `COMMANDS_ONLY`."""
+COMMANDS_ONLY = frozenset(
+    {
+        "bootstrap_server", "kafka_username", "kafka_password_file", "kafka_mechanism",
+        "kafka_tls_ca_file", "kafka_tls_cert_file", "kafka_tls_key_file",
+    }
+)  # fmt: skip
 
 
 class SettingsError(ValueError):
@@ -96,6 +102,13 @@ def host_and_port(address: object) -> tuple[str, int]:
 def _address(value: str) -> str:
     host_and_port(value)
     return value
+
+
+def _mechanism(value: str) -> str:
+    """Return the name of a SASL mechanism in upper case."""
+    if (name := value.strip().upper()) not in ("SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN", "OAUTHBEARER"):
+        raise ValueError("expected SCRAM-SHA-512, SCRAM-SHA-256, PLAIN or OAUTHBEARER")
+    return name
 
 
 def _names(value: str) -> list[str]:
@@ -403,6 +416,28 @@ class Settings(ClusterRules, InnerLimits):
     metrics_kafka_names: bool = field(
         True,
         description="Export lag, offsets and missing copies also under the names of kafka_exporter and JMX exporter.",
+    )
+
+    # --- commands with a Kafka login -------------------------------------------------------------------------
+    bootstrap_server: str | None = field(
+        None,
+        repr=False,
+        description="Commands use this Kafka port instead of Redis: HOST:PORT, or several with commas. A login has TLS,"
+        " unless the address begins with sasl_plaintext://.",
+    )
+    kafka_username: str | None = field(None, description="User with whom commands log in at bootstrap_server.")
+    kafka_password_file: Path | None = field(
+        None, description="File with its password, or with the token. If unset, a command asks for it."
+    )
+    kafka_mechanism: str = field(
+        "SCRAM-SHA-512", then=_mechanism, description="SCRAM-SHA-512, SCRAM-SHA-256, PLAIN, or OAUTHBEARER for a token."
+    )
+    kafka_tls_ca_file: Path | None = field(
+        None, description="File with the CA certificates for bootstrap_server. If unset: those of this machine."
+    )
+    kafka_tls_cert_file: Path | None = field(None, description="File with the client certificate for bootstrap_server.")
+    kafka_tls_key_file: Path | None = field(
+        None, description="File with its private key. If unset, the key is in kafka_tls_cert_file."
     )
 
     # --- logging ---------------------------------------------------------------------------------------------

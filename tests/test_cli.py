@@ -80,7 +80,7 @@ def test_a_call_imports_only_what_it_needs(valkey: Server, line: str, code: int,
     ("line", "instead"),
     [
         ("topic --list --bootstrap-server a:9092", "of --list, use list"),
-        ("topic list --bootstrap-server a:9092", "of --bootstrap-server, use --storage URL"),
+        ("topic list --user alice", "of --user, use the same option before the command"),
         ("group reset-offsets billing", "of reset-offsets, use seek"),
         ("topic rm orders", "of rm, use delete"),
         ("consume orders -C -e", "of -C, use no flag"),

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 
-from redbroker.config import WORKERS_ONLY, Settings
+from redbroker.config import COMMANDS_ONLY, WORKERS_ONLY, Settings
 from redbroker.engine import keys
 from redbroker.engine.scripts import HEADER, LUA, contract, libraries
 from redbroker.errors import ErrorCode
@@ -155,7 +155,7 @@ def test_only_workers_read_the_settings_of_workers() -> None:
     shared = Settings.model_fields.keys() & set(re.findall(r"settings\.(\w+)", code))
     assert not shared & WORKERS_ONLY
     unseen = {"message_bytes_max", "group_share_heartbeat_interval_ms"}  # the default for topics; read by `settings_of`
-    assert Settings.model_fields.keys() - shared - WORKERS_ONLY <= unseen
+    assert Settings.model_fields.keys() - shared - WORKERS_ONLY - COMMANDS_ONLY <= unseen
 
 
 # --- Lua ------------------------------------------------------------------------------------------------------

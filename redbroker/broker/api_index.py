@@ -73,4 +73,7 @@ INDEX: Mapping[int, Entry] = {
     90: Entry("describe_share_group_offsets", 0, 1),
     91: Entry("alter_share_group_offsets", 0, 0),
     92: Entry("delete_share_group_offsets", 0, 0),
+    21058: Entry("report", 0, 0),
+    21059: Entry("mark_resent", 0, 0),
+    21060: Entry("abort_transaction", 0, 0),
 }

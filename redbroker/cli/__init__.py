@@ -14,7 +14,7 @@
 
 Every command takes `--storage` and `--format text|json`. If it fails, it prints one sentence and exits with a code
 other than 0. Commands that delete something take `--dry-run` and `--yes`. A command on the storage of a running
-`redbroker dev` connects to it.
+`redbroker dev` connects to it. With `--bootstrap-server`, the commands of teams use the Kafka port instead of Redis.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import signal
 import sys
 from typing import NoReturn
 
+from redbroker.cli import login
 from redbroker.cli.servers import server_of
 
 SHOWN_MAX = 250
@@ -31,7 +32,8 @@ SHOWN_MAX = 250
 
 def main(words: list[str] | None = None) -> NoReturn:
     """Run one command line and exit: 0 for success, 1 for a failure, 2 for a wrong command line, 130 for Ctrl-C."""
-    given = sys.argv[1:] if words is None else words
+    given = login.with_server_first(sys.argv[1:] if words is None else words)
+    login.remember({})
     try:
         if not all(map(str.isascii, given)):
             from redbroker.cli.habits import check_pasted

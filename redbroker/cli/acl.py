@@ -13,7 +13,7 @@ import typer
 
 from redbroker.cli.completion import group_names, topic_names
 from redbroker.cli.output import print_json, show
-from redbroker.cli.running import settings_for
+from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import (
     DryRunOption,
     Format,
@@ -24,7 +24,7 @@ from redbroker.cli.shared import (
     confirm,
     in_storage,
     warn,
-    with_engine,
+    with_cluster,
 )
 from redbroker.errors import UsageError
 from redbroker.logs import printable
@@ -39,17 +39,16 @@ from redbroker.operations.acls import (
     wanted_acls,
 )
 from redbroker.operations.names import principal_of, user_name
+from redbroker.operations.security import security_of
 from redbroker.operations.wording import counted
 from redbroker.security.acls import (
     AclBinding,
     AclFilter,
     PatternType,
-    unpack_acls,
 )
-from redbroker.security.users import users_of
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
+    from redbroker.operations.clusters import Cluster
 
 app = typer.Typer(no_args_is_help=True, help="Show and change what users may do.")
 
@@ -98,16 +97,16 @@ def add(
     for resource in resources:
         warn(check_resource(*resource))
 
-    async def work(engine: Engine) -> bool:
-        await engine.security.load()
-        if not (known := name in users_of(engine.security.users)) and name != "*":
+    async def work(cluster: Cluster) -> bool:
+        security = security_of(cluster)
+        if not (known := name in await security.users()) and name != "*":
             check_one_name(name, "acl add")
         if not dry_run:
-            await engine.security.change(acls={acl.pack(): "" for acl in acls})
+            await security.add_acls(acls)
         return known
 
     name = user_name(user)
-    known = (dry_run and not is_doubtful(name)) or with_engine(settings_for(storage), work)
+    known = (dry_run and not is_doubtful(name)) or with_cluster(cluster_settings(storage), work)
     print_acls(acls, output, "")
     for kind, _, resource_name in resources:
         if kind not in {acl.resource_type for acl in acls}:
@@ -138,8 +137,8 @@ def list_acls(
         for kind, pattern_type, name in resources
     ]
     filters = filters_of(user, applying) + (filters_of("*", applying) if user else [])
-    settings = settings_for(storage)
-    acls = with_engine(settings, lambda engine: selected(engine, filters))
+    settings = cluster_settings(storage)
+    acls = with_cluster(settings, lambda cluster: selected(cluster, filters))
     nothing = (
         "no such ACLs" if user or resources else "no ACLs yet: `redbroker acl add --help` shows how to allow something"
     )
@@ -172,23 +171,23 @@ def remove(
         raise UsageError("remove needs the user; fix: add it, or name only topics, groups and other resources")
     if not user and not resources:
         raise UsageError("name a user or a resource, for example --topic orders")
-    settings = settings_for(storage)
+    settings = cluster_settings(storage)
 
-    async def look(engine: Engine) -> list[AclBinding]:
-        acls = await selected(engine, filters_of(user, resources))
+    async def look(cluster: Cluster) -> list[AclBinding]:
+        acls = await selected(cluster, filters_of(user, resources))
         if not exact:
             return acls
         assert user
         wanted = wanted_acls(user, producer, consumer, operation, resources, host, deny)
         return [acl for acl in acls if acl in wanted]
 
-    acls = with_engine(settings, look)
+    acls = with_cluster(settings, look)
     if output is Format.TEXT or dry_run:
         print_acls(acls, output, "no such ACLs")
     if not acls or (dry_run and output is Format.JSON):
         return
     if confirm(f"remove {counted(len(acls), 'ACL')}", yes=yes, dry_run=dry_run):
-        with_engine(settings, lambda engine: engine.security.change(acls={acl.pack(): None for acl in acls}))
+        with_cluster(settings, lambda cluster: security_of(cluster).remove_acls(acls))
         if output is Format.JSON:
             print_acls(acls, output, "")
         else:
@@ -208,11 +207,9 @@ def is_doubtful(name: str) -> bool:
     return False
 
 
-async def selected(engine: Engine, filters: list[AclFilter]) -> list[AclBinding]:
+async def selected(cluster: Cluster, filters: list[AclFilter]) -> list[AclBinding]:
     """Return the stored ACLs that a filter matches."""
-    await engine.security.load()
-    acls = unpack_acls(engine.security.acls).values()
-    return [acl for acl in acls if acl and any(each.matches(acl) for each in filters)]
+    return [acl for acl in await security_of(cluster).acls() if any(each.matches(acl) for each in filters)]
 
 
 def print_acls(acls: list[AclBinding], output: Format, nothing: str) -> None:

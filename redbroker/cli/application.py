@@ -9,6 +9,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 from typer.main import get_command
 
+from redbroker.cli import login
 from redbroker.cli.plain_values import convert_without_pydantic
 
 COMMANDS = {
@@ -105,8 +106,35 @@ def _without_commands(group: type[TyperGroup]) -> typer.Typer:
     return app
 
 
-def _root(version: Annotated[bool, typer.Option("--version", help="Show the versions and exit.")] = False) -> None:
+def _login(flag: str, metavar: str, help: str) -> Any:
+    return typer.Option(flag, metavar=metavar, help=help, show_default=False)
+
+
+def _root(
+    ctx: typer.Context,
+    bootstrap_server: Annotated[
+        str | None,
+        _login(
+            "--bootstrap-server",
+            "HOST:PORT",
+            "Use the Kafka port instead of Redis: for topic, produce, consume, group, lag, dlq, transaction, user, acl"
+            " and quota.",
+        ),
+    ] = None,
+    kafka_username: Annotated[str | None, _login("--user", "NAME", "Log in there as this user, with TLS.")] = None,
+    kafka_password_file: Annotated[
+        str | None, _login("--password-file", "FILE", "Its password or token. Default: ask for it.")
+    ] = None,
+    kafka_mechanism: Annotated[
+        str | None, _login("--mechanism", "NAME", "SCRAM-SHA-512 (default), SCRAM-SHA-256, PLAIN or OAUTHBEARER.")
+    ] = None,
+    kafka_tls_ca_file: Annotated[str | None, _login("--ca-file", "FILE", "The CA of the workers.")] = None,
+    kafka_tls_cert_file: Annotated[str | None, _login("--cert-file", "FILE", "A client certificate.")] = None,
+    kafka_tls_key_file: Annotated[str | None, _login("--key-file", "FILE", "Its private key.")] = None,
+    version: Annotated[bool, typer.Option("--version", help="Show the versions and exit.")] = False,
+) -> None:
     """The options of `redbroker` itself; they also make typer expect a command name."""
+    login.remember(ctx.params)
     if version:
         from redbroker.cli.version import command
 

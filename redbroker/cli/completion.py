@@ -1,7 +1,7 @@
 """Names of topics, groups, users and others for the Tab key: `redbroker --install-completion` sets it up in a shell.
 
 Any client may choose the name of a group, and a shell evaluates what it completes: names with special characters are
-not offered. Completion never starts an embedded storage and never prints an error.
+not offered. Completion never starts an embedded storage, asks for a password, or prints an error.
 """
 
 from __future__ import annotations
@@ -13,17 +13,19 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from redbroker.cli.running import settings_for
-from redbroker.cli.shared import with_engine
-from redbroker.operations.applications import applications_of
+from redbroker.cli import login
+from redbroker.cli.running import cluster_settings
+from redbroker.cli.shared import with_cluster
+from redbroker.operations.clusters import is_port, report
+from redbroker.reports.applications import applications_of
 from redbroker.timeouts import timeout
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
+    from redbroker.operations.clusters import Cluster
 
 SAFE_NAME = re.compile(r"[\w./:@+][\w./:@+-]*")
 TIMEOUT_MS = 1_000
-Names = Callable[["Engine"], Awaitable[Iterable[str]]]
+Names = Callable[["Cluster"], Awaitable[Iterable[str]]]
 
 
 def completes(names: Names) -> Callable[[typer.Context, str], list[str]]:
@@ -36,54 +38,61 @@ def completes(names: Names) -> Callable[[typer.Context, str], list[str]]:
 
 
 @completes
-async def topic_names(engine: Engine) -> Iterable[str]:
-    return engine.topics.all()
+async def topic_names(cluster: Cluster) -> Iterable[str]:
+    return cluster.topics.all()
 
 
 @completes
-async def group_names(engine: Engine) -> Iterable[str]:
-    return [each.name for each in await engine.groups.list()]
+async def group_names(cluster: Cluster) -> Iterable[str]:
+    return [each.name for each in await cluster.groups.list()]
 
 
 @completes
-async def queue_names(engine: Engine) -> Iterable[str]:
+async def queue_names(cluster: Cluster) -> Iterable[str]:
     from redbroker.operations.queues import queue_names
 
-    return await queue_names(engine)
+    return await queue_names(cluster)
 
 
 @completes
-async def application_ids(engine: Engine) -> Iterable[str]:
-    return await applications_of(engine).all()
+async def application_ids(cluster: Cluster) -> Iterable[str]:
+    return () if is_port(cluster) else await applications_of(cluster).all()
 
 
 @completes
-async def transactional_ids(engine: Engine) -> Iterable[str]:
-    return await engine.transactions.names()
+async def transactional_ids(cluster: Cluster) -> Iterable[str]:
+    if is_port(cluster):
+        return [each["transactional_id"] for each in await report(cluster, "transactions.rows")]
+    return await cluster.transactions.names()
 
 
 @completes
-async def user_names(engine: Engine) -> Iterable[str]:
-    from redbroker.security.users import users_of
+async def user_names(cluster: Cluster) -> Iterable[str]:
+    from redbroker.operations.security import security_of
 
-    await engine.security.load()
-    return users_of(engine.security.users)
+    return await security_of(cluster).users()
 
 
 def _found(ctx: typer.Context, incomplete: str, names: Names) -> list[str]:
     from redbroker.engine.storage_url import embedded_directory, is_embedded
 
-    async def work(engine: Engine) -> Iterable[str]:
+    async def work(cluster: Cluster) -> Iterable[str]:
         async with timeout(TIMEOUT_MS / 1_000):
-            return await names(engine)
+            return await names(cluster)
 
     logging.disable()
     try:
-        settings = settings_for(ctx.params.get("storage"), storage_timeout_ms=TIMEOUT_MS)
-        if is_embedded(settings.storage_url) and not embedded_directory(settings.storage_url).exists():
+        login.remember(ctx.find_root().params)
+        settings = cluster_settings(ctx.params.get("storage"), storage_timeout_ms=TIMEOUT_MS)
+        if settings.bootstrap_server is not None:
+            if not settings.kafka_password_file and (
+                settings.kafka_username or settings.kafka_mechanism == "OAUTHBEARER"
+            ):
+                return []
+        elif is_embedded(settings.storage_url) and not embedded_directory(settings.storage_url).exists():
             return []
         return sorted(
-            each for each in with_engine(settings, work) if each.startswith(incomplete) and SAFE_NAME.fullmatch(each)
+            each for each in with_cluster(settings, work) if each.startswith(incomplete) and SAFE_NAME.fullmatch(each)
         )
     except Exception:  # a traceback would appear in the middle of the command line
         return []

@@ -15,16 +15,16 @@ from typer.core import TyperCommand
 from redbroker.cli.completion import topic_names
 from redbroker.cli.grep import Grep
 from redbroker.cli.output import for_terminal
-from redbroker.cli.running import settings_for
-from redbroker.cli.shared import Format, FormatOption, StorageOption, with_engine
+from redbroker.cli.running import cluster_settings
+from redbroker.cli.shared import Format, FormatOption, StorageOption, with_cluster
 from redbroker.errors import UsageError
 from redbroker.logs import json_for
-from redbroker.operations.lookups import topic_named
+from redbroker.operations.lookups import find_topic
 from redbroker.operations.positions import Position, resolve
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
+    from redbroker.operations.clusters import Cluster
     from redbroker.operations.reader import Reader
     from redbroker.operations.schema_values import SchemaValues
     from redbroker.wire.records import Record
@@ -98,7 +98,7 @@ def command(
     if follow and until:
         raise UsageError("--until stops at a position and --follow never stops: choose one of them")
     wanted = record_filter(key, grep)
-    settings = settings_for(storage)
+    settings = cluster_settings(storage)
     schemas = None
     if settings.schema_registry_url is not None and not raw:
         from redbroker.operations.schema_values import SchemaValues
@@ -114,13 +114,13 @@ def command(
     if schemas is not None:
         printer, wanted = with_schemas(schemas, printer, wanted, output)
 
-    async def work(engine: Engine) -> None:
+    async def work(cluster: Cluster) -> None:
         from redbroker.operations.reader import RETRY_S, Reader, log_ends
 
-        topic = topic_named(engine, name)
-        starts = await resolve(engine, topic, position, partition or range(topic.partitions))
-        ends = None if follow else await resolve(engine, topic, last, starts, until=True)
-        reader = Reader(engine, topic, starts, ends)
+        topic = await find_topic(cluster, name)
+        starts = await resolve(cluster, topic, position, partition or range(topic.partitions))
+        ends = None if follow else await resolve(cluster, topic, last, starts, until=True)
+        reader = Reader(cluster, topic, starts, ends)
         left, warned = count, False
         out = sys.stdout.buffer
         while left != 0 and not reader.done:
@@ -138,14 +138,14 @@ def command(
             out.flush()
         report_open_transactions(reader)
         if reader.done and until is None:
-            _, hidden = await log_ends(engine, topic, starts, RETRY_S)
+            _, hidden = await log_ends(cluster, topic, starts, RETRY_S)
             if hidden:
                 sentence = (
                     f"{counted(hidden, 'record')} after these cannot be read until the replicas have stored them."
                 )
                 print(sentence, file=sys.stderr)
 
-    with_engine(settings, work)
+    with_cluster(settings, work)
 
 
 def with_schemas(

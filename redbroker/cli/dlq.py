@@ -15,7 +15,7 @@ import typer
 from redbroker.cli.completion import topic_names
 from redbroker.cli.consume import decoded_fields, text_or_base64, warn_of_registry
 from redbroker.cli.output import console, print_json, progress, show
-from redbroker.cli.running import connection_for, run, settings_for
+from redbroker.cli.running import cluster_settings, connection_for, port_for, run
 from redbroker.cli.shared import (
     DryRunOption,
     Format,
@@ -24,19 +24,20 @@ from redbroker.cli.shared import (
     YesOption,
     confirm,
     in_storage,
-    with_engine,
+    with_cluster,
 )
 from redbroker.errors import UsageError
 from redbroker.logs import report
-from redbroker.operations.lookups import topic_named
+from redbroker.operations.clusters import is_port
+from redbroker.operations.lookups import find_topic
 from redbroker.operations.moments import moment_text
 from redbroker.operations.wording import age, counted
 from redbroker.text_files import as_utf8
 from redbroker.types import record_name
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
+    from redbroker.operations.clusters import Cluster
     from redbroker.operations.dead_letters import Letter
     from redbroker.operations.resending import Resending
     from redbroker.wire.records import Record
@@ -62,11 +63,13 @@ def list_letters(
 ) -> None:
     """List the newest dead letters of a topic, or all topics whose newest record is a dead letter."""
 
-    async def work(engine: Engine) -> list[dict[str, Any]]:
-        return await _topics(engine) if name is None else await _newest(engine, topic_named(engine, name), count)
+    async def work(cluster: Cluster) -> list[dict[str, Any]]:
+        return (
+            await _topics(cluster) if name is None else await _newest(cluster, await find_topic(cluster, name), count)
+        )
 
-    settings = settings_for(storage)
-    rows = with_engine(settings, work)
+    settings = cluster_settings(storage)
+    rows = with_cluster(settings, work)
     if name is None and output is Format.TEXT:
         rows = [{"topic": row["topic"], "not resent": row["waiting"], "resent": row["resent"]} for row in rows]
     elif output is Format.TEXT:
@@ -86,23 +89,23 @@ def list_letters(
     show(rows, output, nothing=nothing)
 
 
-async def _topics(engine: Engine) -> list[dict[str, Any]]:
+async def _topics(cluster: Cluster) -> list[dict[str, Any]]:
     from redbroker.operations.dead_letters import dead_letter_topics, waiting_in
 
     return [
         {"topic": topic.name, "waiting": waiting, "resent": resent}
-        for topic in await dead_letter_topics(engine)
-        for waiting, resent in [await waiting_in(engine, topic)]
+        for topic in await dead_letter_topics(cluster)
+        for waiting, resent in [await waiting_in(cluster, topic)]
     ]
 
 
-async def _newest(engine: Engine, topic: Topic, count: int) -> list[dict[str, Any]]:
+async def _newest(cluster: Cluster, topic: Topic, count: int) -> list[dict[str, Any]]:
     from redbroker.operations.dead_letters import letters, newest, resent_of
 
-    resent = await resent_of(engine, topic)
+    resent = await resent_of(cluster, topic)
     rows = [
         _summary(letter) | {"resent": letter.record.offset in resent[letter.partition]}
-        async for letter in letters(engine, topic, await newest(engine, topic, count))
+        async for letter in letters(cluster, topic, await newest(cluster, topic, count))
     ]
     return sorted(rows, key=lambda row: int(row["timestamp"]))[-count:]
 
@@ -134,15 +137,15 @@ def show_letter(
     from redbroker.operations.schema_values import SchemaValues
 
     chosen = [] if place is None else [_place(place)]
-    settings = settings_for(storage)
+    settings = cluster_settings(storage)
     schemas = SchemaValues(settings)
 
-    async def work(engine: Engine) -> Letter:
+    async def work(cluster: Cluster) -> Letter:
         from redbroker.operations.dead_letters import letters, newest, span_of
 
-        topic = topic_named(engine, name)
-        span = await span_of(engine, topic, chosen) if chosen else await newest(engine, topic, 1)
-        found = [letter async for letter in letters(engine, topic, span)]
+        topic = await find_topic(cluster, name)
+        span = await span_of(cluster, topic, chosen) if chosen else await newest(cluster, topic, 1)
+        found = [letter async for letter in letters(cluster, topic, span)]
         if not found:
             raise UsageError(f"{name} has no dead letter {place or ''}".rstrip() + f"; see `redbroker dlq list {name}`")
         letter = max(found, key=lambda letter: letter.record.timestamp)
@@ -150,7 +153,7 @@ def show_letter(
             warn_of_registry(problem)
         return letter
 
-    letter = with_engine(settings, work)
+    letter = with_cluster(settings, work)
     if output is Format.TEXT:
         screen = console()
         for line in _page(letter, schemas.shown(letter.record)):
@@ -236,23 +239,23 @@ def resend(
     corrected = None if value is None else _content(value)
     if corrected == b"":
         print(f"warning: {value} is empty, perhaps because a command before this one failed.", file=sys.stderr)
-    settings = settings_for(storage)
+    settings = cluster_settings(storage)
 
-    async def plan(engine: Engine) -> int:
+    async def plan(cluster: Cluster) -> int:
         from redbroker.operations.dead_letters import waiting_in
 
-        return len(chosen) or (await waiting_in(engine, topic_named(engine, name)))[0]
+        return len(chosen) or (await waiting_in(cluster, await find_topic(cluster, name)))[0]
 
-    count = with_engine(settings, plan)
+    count = with_cluster(settings, plan)
     if not confirm(f"resend {counted(count, 'record')} of {name}", yes=yes, dry_run=dry_run):
         return
 
     async def work() -> Resending:
         from redbroker.operations.resending import Selection, resend
 
-        async with connection_for(settings) as connection:
+        async with connection_for(settings) if settings.bootstrap_server is None else port_for(settings) as connection:
             with progress(f"resend {name}", total=count) as advance:
-                topic = topic_named(connection.engine, name)
+                topic = await find_topic(connection if is_port(connection) else connection.engine, name)
                 selection = Selection(frozenset(chosen), again=bool(chosen), corrected=corrected)
                 return await resend(connection, topic, selection, advance)
 

@@ -9,7 +9,7 @@ import typer
 
 from redbroker.cli.completion import group_names, topic_names
 from redbroker.cli.output import print_page, print_result, show
-from redbroker.cli.running import settings_for
+from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import (
     DryRunOption,
     EveryOption,
@@ -20,16 +20,16 @@ from redbroker.cli.shared import (
     YesOption,
     confirm,
     in_storage,
-    with_engine,
+    with_cluster,
 )
-from redbroker.errors import UsageError, raised
+from redbroker.errors import UsageError
 from redbroker.logs import printable
 from redbroker.operations.names import check_plain
 from redbroker.operations.positions import Position
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
+    from redbroker.operations.clusters import Cluster
 
 app = typer.Typer(no_args_is_help=True, help="Show, move and delete consumer groups.")
 
@@ -46,17 +46,17 @@ def list_groups(
 ) -> None:
     """List the groups."""
 
-    async def work(engine: Engine) -> list[dict[str, Any]]:
+    async def work(cluster: Cluster) -> list[dict[str, Any]]:
         wanted = " ".join(state).lower().replace(",", " ").split()
         return [
             {"group": each.name, "type": each.type, "protocol": each.protocol_type or None, "state": each.state}
-            for each in sorted(await engine.groups.list())
+            for each in sorted(await cluster.groups.list())
             if not wanted or each.state.lower() in wanted
         ]
 
-    settings = settings_for(storage)
+    settings = cluster_settings(storage)
     nothing = f"no groups in state {' or '.join(state)}" if state else "no groups yet: a consumer creates its group"
-    show(with_engine(settings, work), output, nothing=in_storage(nothing, settings))
+    show(with_cluster(settings, work), output, nothing=in_storage(nothing, settings))
 
 
 @app.command()
@@ -71,13 +71,13 @@ def describe(
     from redbroker.cli.group_view import render, watch_group
     from redbroker.operations.groups import snapshot
 
-    async def work(engine: Engine) -> None:
+    async def work(cluster: Cluster) -> None:
         if watch:
-            await watch_group(engine, name, every_s, output)
+            await watch_group(cluster, name, every_s, output)
         else:
-            print_page(output, await snapshot(engine, name), render)
+            print_page(output, await snapshot(cluster, name), render)
 
-    with_engine(settings_for(storage), work)
+    with_cluster(cluster_settings(storage), work)
 
 
 @app.command()
@@ -111,16 +111,16 @@ def seek(
         raise UsageError("choose the new offsets with --to WHERE or --by N")
     position = Position("shift", by or 0) if to is None else Position.parse(to)
     words = f"by {by:+,}" if to is None else f"to {to}"
-    settings = settings_for(storage)
+    settings = cluster_settings(storage)
 
-    async def plan(engine: Engine) -> list[dict[str, Any]]:
-        await groups.require_no_streams(engine, name, f"streams reset {name} --to {to or 'start'}")
-        partitions, left_out = await groups.selected(engine, name, topic)
+    async def plan(cluster: Cluster) -> list[dict[str, Any]]:
+        await groups.require_no_streams(cluster, name, f"streams reset {name} --to {to or 'start'}")
+        partitions, left_out = await groups.selected(cluster, name, topic)
         if left_out:
             print(f"retry topics are not moved: {', '.join(left_out)}", file=sys.stderr)
-        return await groups.plan_seek(engine, name, position, partitions)
+        return await groups.plan_seek(cluster, name, position, partitions)
 
-    rows = with_engine(settings, plan)
+    rows = with_cluster(settings, plan)
     if all(row["from"] is None for row in rows):  # a new group
         check_plain(name, "group seek")
     if output is Format.TEXT:
@@ -131,7 +131,7 @@ def seek(
         return
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
-    with_engine(settings, lambda engine: groups.seek(engine, name, rows))
+    with_cluster(settings, lambda cluster: groups.seek(cluster, name, rows))
     print_result(output, f"moved {counted(len(rows), 'partition')} of {printable(name)}", rows)
 
 
@@ -144,28 +144,21 @@ def delete(
     dry_run: DryRunOption = False,
 ) -> None:
     """Delete groups with their committed offsets. Stop their members first."""
-    settings = settings_for(storage)
+    from redbroker.operations.groups import delete_groups, require_deletable
+    from redbroker.operations.queues import queue_names
 
-    async def look(engine: Engine) -> tuple[int, list[str]]:
-        from redbroker.operations.groups import require_deletable
-        from redbroker.operations.queues import queue_names
+    settings = cluster_settings(storage)
 
-        offsets = sum([await require_deletable(engine, name) for name in groups])
-        return offsets, sorted({*groups}.intersection(await queue_names(engine)))
+    async def look(cluster: Cluster) -> tuple[int, list[str]]:
+        offsets = sum([await require_deletable(cluster, name) for name in groups])
+        return offsets, sorted({*groups}.intersection(await queue_names(cluster)))
 
-    offsets, queues = with_engine(settings, look)
+    offsets, queues = with_cluster(settings, look)
     sentence = f"delete {', '.join(groups)} with {counted(offsets, 'committed offset')}"
     if queues:
         sentence += f"; the workers of {', '.join(queues)} run all jobs again that are still in the topic"
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
 
-    async def work(engine: Engine) -> None:
-        results = await engine.groups.delete(groups)
-        for name, error in zip(groups, results, strict=True):
-            await engine.changes.record("delete group", group=name, failure=error)
-        for result in results:
-            raised(result)
-
-    with_engine(settings, work)
+    with_cluster(settings, lambda cluster: delete_groups(cluster, groups))
     print_result(output, f"deleted {', '.join(map(printable, groups))}", [{"deleted": name} for name in groups])

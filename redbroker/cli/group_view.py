@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING
 
 from redbroker.cli.output import table, watch
 from redbroker.cli.shared import Format
-from redbroker.operations.groups import BACKLOG, Snapshot, snapshot
+from redbroker.operations.groups import snapshot
 from redbroker.operations.wording import age, counted, ranges
+from redbroker.reports.groups import BACKLOG, Snapshot
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from redbroker.engine import Engine
+    from redbroker.operations.clusters import Cluster
 
 
 CHANGES_SHOWN = 8
@@ -83,14 +84,14 @@ def changes(before: Snapshot | None, now: Snapshot) -> list[str]:
     return found
 
 
-async def watch_group(engine: Engine, name: str, every_s: float, output: Format) -> None:
+async def watch_group(cluster: Cluster, name: str, every_s: float, output: Format) -> None:
     """Show the group and its recent changes every `every_s` seconds, until Ctrl-C."""
     before: Snapshot | None = None
     history: list[str] = []
 
     async def read() -> Snapshot:
         nonlocal before
-        seen = await snapshot(engine, name)
+        seen = await snapshot(cluster, name)
         history.extend(f"{time.strftime('%H:%M:%S')}  {each}" for each in changes(before, seen))
         del history[:-CHANGES_SHOWN]
         before = seen

@@ -14,7 +14,11 @@ PASTED = re.compile(f"^{DASH}|(?:^|=)[\u2018-\u201f\u00ab]|[\u00a0\u2007\u200b\u
 """Dashes and quotes of word processors where the shell needs others, and spaces that separate no words."""
 
 INSTEAD = {
-    "--bootstrap-server": "--storage URL: commands use Redis, and no worker",
+    **dict.fromkeys(
+        ("--user", "--password-file", "--mechanism", "--ca-file", "--cert-file", "--key-file"),
+        "the same option before the command: redbroker --user NAME topic list",
+    ),
+    "--command-config": "--user, --password-file and --ca-file before the command, or a file in REDBROKER_CONFIG",
     "--topic": "the topic without a flag",
     "--group": "the group without a flag; `consume` needs none",
     "--allow-principal": "the user without a flag",
@@ -34,7 +38,7 @@ INSTEAD = {
     "reset": "seek",
     "alter": "config, or add-partitions",
     "rm": "delete",
-    "-b": "--storage URL: commands use Redis, and no worker",
+    "-b": "--bootstrap-server",
     "-t": "the topic without a flag",
     "-C": "no flag",
     "-P": "no flag",

@@ -13,15 +13,15 @@ import typer
 
 from redbroker.cli.completion import group_names
 from redbroker.cli.output import print_page, table, watch
-from redbroker.cli.running import settings_for
-from redbroker.cli.shared import EveryOption, Format, FormatOption, StorageOption, WatchOption, with_engine
+from redbroker.cli.running import cluster_settings
+from redbroker.cli.shared import EveryOption, Format, FormatOption, StorageOption, WatchOption, with_cluster
 from redbroker.errors import UsageError
 from redbroker.units import TIMES, time_ms
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from redbroker.engine import Engine
+    from redbroker.operations.clusters import Cluster
 
 UNREADABLE, TOO_FAR = 1, 3
 
@@ -48,12 +48,12 @@ def command(
 
     from redbroker.operations.lag import lag_rows
 
-    async def work(engine: Engine) -> list[dict[str, Any]]:
+    async def work(cluster: Cluster) -> list[dict[str, Any]]:
         if watching:
-            await watch(lambda: lag_rows(engine, groups or []), render, every_s, output)
-        return await lag_rows(engine, groups or [])
+            await watch(lambda: lag_rows(cluster, groups or []), render, every_s, output)
+        return await lag_rows(cluster, groups or [])
 
-    rows = with_engine(settings_for(storage), work)
+    rows = with_cluster(cluster_settings(storage), work)
     print_page(output, rows, render)
     if limit and any(row[limit[0]] is not None and row[limit[0]] > limit[1] for row in rows):
         raise typer.Exit(TOO_FAR)

@@ -1,4 +1,4 @@
-"""`redbroker produce`: sends lines as records, with the SDK's producer.
+"""`redbroker produce`: sends lines as records.
 
 It sends each chunk of input at once: `tail -f app.log | redbroker produce logs` is live, and a file is sent in
 large batches.
@@ -10,7 +10,8 @@ import re
 import sys
 import time
 from ast import literal_eval
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -18,7 +19,7 @@ import typer
 
 from redbroker.cli.completion import topic_names
 from redbroker.cli.output import print_json, progress
-from redbroker.cli.running import connection_for, run, settings_for
+from redbroker.cli.running import cluster_settings, connection_for, port_for, run
 from redbroker.cli.shared import Format, FormatOption, StorageOption, pairs
 from redbroker.errors import KafkaError, UsageError
 from redbroker.operations.moments import moment_text
@@ -27,9 +28,15 @@ from redbroker.operations.wording import age, counted
 if TYPE_CHECKING:
     from redbroker.cli.line_records import Lines
     from redbroker.client.producer.producer import Producer
+    from redbroker.config import Settings
     from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.cluster.topics import Topics
+    from redbroker.operations.port.producer import PortProducer
+    from redbroker.operations.port.topics import PortTopics
     from redbroker.wire.records import Record
+
+    AnyProducer = Producer | PortProducer
+    AnyTopics = Topics | PortTopics
 
 ESCAPES = r"\\([tnr]|0[0-7]{0,2}|x[0-9a-fA-F]{2})"
 ESCAPED_MAX = 6
@@ -89,18 +96,14 @@ def command(
     from redbroker.cli.line_records import Lines
 
     lines = Lines(key=separator, json=json, headers=headers, partition=partition, null=marker)
-    settings = settings_for(storage)
+    settings = cluster_settings(storage)
 
     async def work() -> int:
-        from redbroker.client.producer.producer import Producer
-        from redbroker.operations.resending import DELIVERY_TIMEOUT_MS
-
-        config = {"acks": acks, "compression": codec, "delivery_timeout_ms": DELIVERY_TIMEOUT_MS}
-        async with connection_for(settings) as connection, Producer(connection, config) as producer:
+        async with producer_for(settings, acks, codec) as (topics, producer):
             source = file.open("rb", buffering=0) if file else sys.stdin.buffer
             total = file.stat().st_size if file else None
             with source, progress(f"produce {name}", total=total, unit="bytes") as advance:
-                return await pump(source.fileno(), lines, name, connection.engine.topics, producer, advance)
+                return await pump(source.fileno(), lines, name, topics, producer, advance)
 
     started = time.monotonic()
     count = run(work())
@@ -110,13 +113,30 @@ def command(
         print(f"{counted(count, 'record')} to {name} in {time.monotonic() - started:.1f} s", file=sys.stderr)
 
 
-async def pump(source: int, lines: Lines, name: str, topics: Topics, producer: Producer, advance: Any) -> int:
+@asynccontextmanager
+async def producer_for(settings: Settings, acks: str, codec: str) -> AsyncIterator[tuple[AnyTopics, AnyProducer]]:
+    """The SDK's producer, or that for the Kafka port."""
+    if settings.bootstrap_server is not None:
+        from redbroker.operations.port.producer import PortProducer
+
+        async with port_for(settings) as port:
+            yield port.topics, PortProducer(port, acks=acks, codec=codec)
+        return
+    from redbroker.client.producer.producer import Producer
+    from redbroker.operations.senders import DELIVERY_TIMEOUT_MS
+
+    config = {"acks": acks, "compression": codec, "delivery_timeout_ms": DELIVERY_TIMEOUT_MS}
+    async with connection_for(settings) as connection, Producer(connection, config) as producer:
+        yield connection.engine.topics, producer
+
+
+async def pump(source: int, lines: Lines, name: str, topics: AnyTopics, producer: AnyProducer, advance: Any) -> int:
     """Send everything from a file descriptor to the topic. Returns the number of records."""
     from redbroker.cli.line_input import READ_BYTES, portions
 
     count, line, warned = 0, 1, ""
     records: list[tuple[int | None, Record]] = []
-    topic = topics.get(name)
+    topic = await topics.find(name)
     record_bytes_max = topic.max_message_bytes if topic else int(topics.default("max.message.bytes"))
     line_bytes_max = max(READ_BYTES, record_bytes_max * (ESCAPED_MAX if lines.json else 1))
     try:
@@ -142,7 +162,7 @@ async def pump(source: int, lines: Lines, name: str, topics: Topics, producer: P
     return count
 
 
-async def create(name: str, topics: Topics) -> Topic:
+async def create(name: str, topics: AnyTopics) -> Topic:
     """Create the topic. This is printed, because the name may be misspelt."""
     topic = await topics.ensure(name)
     print(f"created {name} with {counted(topic.partitions, 'partition')}", file=sys.stderr)
@@ -171,7 +191,7 @@ def progress_note(stored: int, line: int, again: int) -> str:
     return f"{counted(stored, 'record')} stored. To continue with line {line}: tail -n +{line} FILE.{twice}"
 
 
-async def send(producer: Producer, topic: Topic, records: list[tuple[int | None, Record]]) -> int:
+async def send(producer: AnyProducer, topic: Topic, records: list[tuple[int | None, Record]]) -> int:
     """Send records and wait until they are stored. Sends nothing if a partition does not exist."""
     from redbroker.client.errors import BufferFullError
     from redbroker.wire.records import NO_TIMESTAMP

@@ -9,20 +9,19 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.cli.output import print_json, show
-from redbroker.cli.running import settings_for
-from redbroker.cli.shared import Format, FormatOption, StorageOption, check_one_name, with_engine
+from redbroker.cli.running import cluster_settings
+from redbroker.cli.shared import Format, FormatOption, StorageOption, check_one_name, with_cluster
 from redbroker.errors import UsageError
 from redbroker.operations.quotas import EACH, NAMES, amount, named, shown
+from redbroker.operations.security import security_of
 from redbroker.security.quotas import (
     DEFAULT,
     QuotaEntity,
     check_quota,
-    pack_quotas,
-    unpack_quotas,
 )
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
+    from redbroker.operations.clusters import Cluster
 
 app = typer.Typer(no_args_is_help=True, help="Limit how much users, client ids and addresses may use.")
 
@@ -72,12 +71,11 @@ def set_quotas(
 def list_quotas(storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
     """List all quotas."""
 
-    async def work(engine: Engine) -> list[dict[str, Any]]:
-        await engine.security.load()
-        quotas = unpack_quotas(engine.security.quotas)
+    async def work(cluster: Cluster) -> list[dict[str, Any]]:
+        quotas = await security_of(cluster).quotas()
         return [row(entity, values, output) for entity, values in sorted(quotas.items(), key=str)]
 
-    rows = with_engine(settings_for(storage), work)
+    rows = with_cluster(cluster_settings(storage), work)
     if output is Format.TEXT:  # without empty columns
         columns = [name for name in (rows[0] if rows else ()) if any(each[name] is not None for each in rows)]
         rows = [{name: each[name] for name in columns} for each in rows]
@@ -99,16 +97,15 @@ def remove_quotas(
 def change(entity: QuotaEntity, values: Mapping[str, float], storage: str | None, output: Format) -> None:
     """Store new quotas of an entity. Without `values`, remove all, also those that only a later version knows."""
 
-    async def work(engine: Engine) -> Mapping[str, float]:
-        await engine.security.load()
-        stored = unpack_quotas(engine.security.quotas).get(entity, {})
+    async def work(cluster: Cluster) -> Mapping[str, float]:
+        security = security_of(cluster)
+        stored = (await security.quotas()).get(entity, {})
         if not values and not stored:
             print("there was no quota; `redbroker quota list` shows all", file=sys.stderr)
-        changed: Mapping[str, float | None] = values or dict.fromkeys(stored)
-        await engine.security.change(quotas=pack_quotas({(entity, key): value for key, value in changed.items()}))
-        return unpack_quotas(engine.security.quotas).get(entity, {})
+        await security.change_quotas(entity, values or dict.fromkeys(stored))
+        return {**stored, **values} if values else {}
 
-    quotas = with_engine(settings_for(storage), work)
+    quotas = with_cluster(cluster_settings(storage), work)
     if output is Format.JSON:
         print_json(row(entity, quotas, output))
     elif quotas:

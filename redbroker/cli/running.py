@@ -4,21 +4,59 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import Awaitable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Coroutine
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
+
+from redbroker.cli import login
+from redbroker.errors import UsageError
 
 if TYPE_CHECKING:
     from redbroker.client.connection import Connection
     from redbroker.config import Settings
+    from redbroker.operations.port.port import Port
 
 T = TypeVar("T")
 
 
-def settings_for(storage: str | None, **given: Any) -> Settings:
-    """The settings of this run: flags override the environment, which overrides the file."""
+def cluster_settings(storage: str | None, **given: Any) -> Settings:
+    """The settings of a command that also works through the Kafka port. It does so if they have a `bootstrap_server`.
+
+    Flags override the environment, which overrides the file. So `--storage` overrides the setting `bootstrap_server`.
+    """
     from redbroker.config import Settings
 
-    return Settings.load(storage_url=storage, **given)
+    if storage is not None and login.given:
+        raise UsageError("--storage is for Redis, and --bootstrap-server and its login for the Kafka port: choose one")
+    settings = Settings.load(storage_url=storage, **login.given, **given)
+    if settings.bootstrap_server is None and login.given:
+        raise UsageError("a login is for the Kafka port; fix: add --bootstrap-server HOST:PORT")
+    return settings if storage is None else settings.model_copy(update={"bootstrap_server": None})
+
+
+def settings_for(storage: str | None, **given: Any) -> Settings:
+    """The settings of a command that needs Redis. It does not use the embedded storage instead of a Kafka port."""
+    from redbroker.config import DEFAULTS
+
+    settings = cluster_settings(None if login.given else storage, **given)
+    if settings.bootstrap_server is None:
+        return settings
+    if login.given or settings.storage_url == DEFAULTS["storage_url"]:
+        without = "remove --bootstrap-server and its login, and " * bool(login.given)
+        raise UsageError(
+            f"this command works only over Redis, not through the Kafka port; fix: {without}add --storage URL, or ask"
+            " an operator who has the password of Redis"
+        )
+    return settings.model_copy(update={"bootstrap_server": None})
+
+
+@asynccontextmanager
+async def port_for(settings: Settings) -> AsyncIterator[Port]:
+    """Log in at the Kafka port."""
+    from redbroker.operations.port.port import Port
+
+    async with Port.open(settings, lambda: login.password_of(settings)) as port:
+        yield port
 
 
 def connection_for(settings: Settings) -> Connection:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from redbroker.cli.running import run
+from redbroker.cli.running import port_for, run
 from redbroker.errors import KafkaError, UsageError
 from redbroker.logs import printable
 from redbroker.operations.names import doubt_about
@@ -21,6 +21,7 @@ from redbroker.operations.names import doubt_about
 if TYPE_CHECKING:
     from redbroker.config import Settings
     from redbroker.engine import Engine
+    from redbroker.operations.clusters import Cluster
 
 T = TypeVar("T")
 
@@ -77,6 +78,18 @@ def with_engine(settings: Settings, work: Callable[[Engine], Awaitable[T]]) -> T
     return run(whole())
 
 
+def with_cluster(settings: Settings, work: Callable[[Cluster], Awaitable[T]]) -> T:
+    """The same with the Kafka port, if the settings have one."""
+    if settings.bootstrap_server is None:
+        return with_engine(settings, work)
+
+    async def whole() -> T:
+        async with port_for(settings) as port:
+            return await work(port)
+
+    return run(whole())
+
+
 def log_change(settings: Settings, change: str, **details: str | int) -> None:
     """Let a worker write to its audit log what a command has changed outside of the engine: servers and voters."""
 
@@ -101,6 +114,8 @@ def in_storage(nothing: str, settings: Settings) -> str:
     """`no topics yet` with the storage that was read: the topics may be in another one."""
     from redbroker.engine.storage_url import storage_name
 
+    if settings.bootstrap_server is not None:
+        return f"{nothing}\nserver: {settings.bootstrap_server}; it shows only what your user may see"
     return f"{nothing}\nstorage: {storage_name(settings.storage_url)}"
 
 

@@ -27,9 +27,9 @@ from redbroker.cli.shared import (
 from redbroker.cli.streams_view import render, snapshot
 from redbroker.errors import KafkaError, raised
 from redbroker.logs import printable
-from redbroker.operations.applications import applications_of, described
 from redbroker.operations.positions import Position, resolve
 from redbroker.operations.wording import size
+from redbroker.reports.applications import applications_of, described
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine

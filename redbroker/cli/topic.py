@@ -11,7 +11,7 @@ import typer
 from redbroker.cli import copy
 from redbroker.cli.completion import topic_names
 from redbroker.cli.output import print_json, print_result, show
-from redbroker.cli.running import settings_for
+from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import (
     DryRunOption,
     Format,
@@ -21,12 +21,13 @@ from redbroker.cli.shared import (
     confirm,
     in_storage,
     pairs,
-    with_engine,
+    with_cluster,
 )
 from redbroker.kafka_configs.types import ConfigSource
 from redbroker.kafka_configs.values import check_topic_config, without_units
 from redbroker.logs import printable
-from redbroker.operations.lookups import topic_named
+from redbroker.operations.clusters import is_port, report
+from redbroker.operations.lookups import find_topic
 from redbroker.operations.positions import Position
 from redbroker.operations.topics import (
     bounds_of,
@@ -34,15 +35,14 @@ from redbroker.operations.topics import (
     configs_of,
     deletion_warnings,
     grow,
-    readable_configs,
     record_counts,
     records_in,
 )
 from redbroker.operations.wording import counted, size
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
+    from redbroker.operations.clusters import Cluster
 
 app = typer.Typer(no_args_is_help=True, help="Create, show, change and delete topics.")
 
@@ -69,16 +69,17 @@ def create(
     for name in topics:  # before the first one is created
         check_name(name)
 
-    async def work(engine: Engine) -> None:
+    async def work(cluster: Cluster) -> None:
         for name in topics:
-            if if_not_exists and engine.topics.get(name):
+            if if_not_exists and cluster.topics.get(name):
                 continue
-            topic = await engine.topics.create(name, partitions, configs, validate_only=dry_run)
+            topic = await cluster.topics.create(name, partitions, configs, validate_only=dry_run)
             verb = "would create" if dry_run else "created"
-            facts = {"topic": topic.name, "partitions": topic.partitions, "configs": dict(topic.configs)}
-            print_result(output, f"{verb} {topic.name} with {counted(topic.partitions, 'partition')}", facts)
+            count = topic.partitions or None  # the default is hidden from a user who may not see configs
+            facts = {"topic": topic.name, "partitions": count, "configs": dict(topic.configs)}
+            print_result(output, f"{verb} {name}" + (f" with {counted(count, 'partition')}" if count else ""), facts)
 
-    with_engine(settings_for(storage), work)
+    with_cluster(cluster_settings(storage), work)
 
 
 def _show_sizes(rows: list[dict[str, Any]], *, tiered: bool) -> None:
@@ -96,54 +97,55 @@ def list_topics(
 ) -> None:
     """List the topics."""
 
-    async def work(engine: Engine) -> list[dict[str, Any]]:
-        topics = sorted(engine.topics.all().values(), key=lambda topic: topic.name)
+    async def work(cluster: Cluster) -> list[dict[str, Any]]:
+        topics = sorted(cluster.topics.all().values(), key=lambda topic: topic.name)
         rows: list[dict[str, Any]] = [{"topic": topic.name, "partitions": topic.partitions} for topic in topics]
         if sizes:
-            for row, topic in zip(rows, topics, strict=True):
-                bounds = await bounds_of(engine, topic)
-                nbytes = sum(bound.nbytes for bound in bounds)
-                row["records"] = sum(await record_counts(engine, topic, bounds))
-                row["bytes"], row["bucket_bytes"] = nbytes, sum(await bucket_bytes(engine, topic))
+            buckets = [await report(cluster, "topic.bucket_bytes", topic.name) for topic in topics]
+            for row, topic, in_bucket in zip(rows, topics, buckets, strict=True):
+                bounds = await bounds_of(cluster, topic)
+                row["records"] = sum(await record_counts(cluster, topic, bounds))
+                row["bytes"], row["bucket_bytes"] = sum(bound.nbytes for bound in bounds), sum(in_bucket or ())
             if output is Format.TEXT:
-                _show_sizes(rows, tiered=any(topic.tiered for topic in topics))
+                _show_sizes(rows, tiered=any(buckets))
         return rows
 
-    settings = settings_for(storage)
+    settings = cluster_settings(storage)
     nothing = in_storage("no topics yet: redbroker topic create NAME", settings)
-    show(with_engine(settings, work), output, nothing=nothing)
+    show(with_cluster(settings, work), output, nothing=nothing)
 
 
 @app.command()
 def describe(name: Name, storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
     """Show a topic's partitions, their leaders, offsets, sizes and memory in Redis, and the configs set on it."""
 
-    async def work(engine: Engine) -> tuple[Topic, list[dict[str, Any]]]:
-        topic = topic_named(engine, name)
-        bounds, in_bucket = await bounds_of(engine, topic), await bucket_bytes(engine, topic)
-        records = await record_counts(engine, topic, bounds)
-        memory = await engine.log.memory(topic)
-        alive = bool(engine.workers.live())
+    async def work(cluster: Cluster) -> tuple[Topic, list[dict[str, Any]]]:
+        topic = await find_topic(cluster, name)
+        bounds, in_bucket = await bounds_of(cluster, topic), await bucket_bytes(cluster, topic)
+        records = await record_counts(cluster, topic, bounds)
+        if is_port(cluster):  # the user may see the topic, but not its configs
+            await report(cluster, "topic.configs", name)
+        states = await report(cluster, "topic.partitions", name)
         rows: list[dict[str, Any]] = [
             {
                 "partition": partition,
-                "leader": engine.workers.leader(topic.name, partition).node_id if alive else None,
+                "leader": state["leader"],
                 "epoch": bound.leader_epoch,
                 "start": bound.log_start_offset,
                 "end": bound.high_watermark,
                 "log_end": bound.log_end_offset,
                 "records": records[partition],
-                "memory": memory[partition] if output is Format.JSON else size(memory[partition]),
+                "memory": state["memory"] if output is Format.JSON else size(state["memory"]),
                 "bytes": bound.nbytes,
                 "bucket_bytes": in_bucket[partition],
             }
-            for partition, bound in enumerate(bounds)
+            for partition, (bound, state) in enumerate(zip(bounds, states, strict=False))
         ]
         if output is Format.TEXT:
             _show_sizes(rows, tiered=topic.tiered)
         return topic, rows
 
-    topic, rows = with_engine(settings_for(storage), work)
+    topic, rows = with_cluster(cluster_settings(storage), work)
     if output is Format.JSON:
         print_json({"topic": topic.name, "id": str(topic.id), "configs": dict(topic.configs), "partitions": rows})
         return
@@ -173,24 +175,25 @@ def delete(
 ) -> None:
     """Delete topics with all their records."""
 
-    async def look(engine: Engine) -> int:
+    async def look(cluster: Cluster) -> int:
+        found = [await find_topic(cluster, name) for name in topics]
         for name in topics:
-            for warning in await deletion_warnings(engine, name):
+            for warning in await deletion_warnings(cluster, name):
                 print(f"warning: {printable(warning)}", file=sys.stderr)
-        return sum([await records_in(engine, topic_named(engine, name)) for name in topics])
+        return sum([await records_in(cluster, topic) for topic in found])
 
-    settings = settings_for(storage)
-    records = with_engine(settings, look)
+    settings = cluster_settings(storage)
+    records = with_cluster(settings, look)
     sentence = f"delete {', '.join(topics)} with {counted(records, 'record')}"
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
 
-    async def work(engine: Engine) -> None:
+    async def work(cluster: Cluster) -> None:
         for name in topics:
-            await engine.topics.delete(name)
+            await cluster.topics.delete(name)
             print_result(output, f"deleted {name}", {"deleted": name})
 
-    with_engine(settings, work)
+    with_cluster(settings, work)
 
 
 app.command("copy")(copy.command)
@@ -206,12 +209,13 @@ def add_partitions(
 ) -> None:
     """Increase the number of partitions. New records of a key may then go to another partition than the old ones."""
 
-    async def work(engine: Engine) -> None:
-        before, after = await grow(engine, name, to, dry_run=dry_run)
+    async def work(cluster: Cluster) -> None:
+        await find_topic(cluster, name)
+        before, after = await grow(cluster, name, to, dry_run=dry_run)
         verb = "would grow" if dry_run else "grew"
         print_result(output, f"{verb} {name} from {before} to {after} partitions", {"topic": name, "partitions": to})
 
-    with_engine(settings_for(storage), work)
+    with_cluster(cluster_settings(storage), work)
 
 
 @app.command()
@@ -226,22 +230,22 @@ def config(
 ) -> None:
     """Show a topic's configs, or change them with --set and --unset."""
     changes = without_units(pairs(put, "--set"))
-    settings = settings_for(storage)
+    settings = cluster_settings(storage)
 
-    async def work(engine: Engine) -> Sequence[dict[str, Any]]:
-        topic = topic_named(engine, name)
+    async def work(cluster: Cluster) -> Sequence[dict[str, Any]]:
+        topic = await find_topic(cluster, name)
         for each in unset:
             check_topic_config(each)
         if changes or unset:
-            topic = await engine.topics.configure(name, changes, unset, validate_only=dry_run)
-        described = (readable_configs if output is Format.TEXT else configs_of)(engine, topic)
+            topic = await cluster.topics.configure(name, changes, unset, validate_only=dry_run)
+        described = await configs_of(cluster, topic, readable=output is Format.TEXT)
         return [
             {"config": each.name, "value": each.value, "source": each.source.name.lower().replace("_", " ")}
             for each in described
             if every or each.source != ConfigSource.DEFAULT
         ]
 
-    rows = with_engine(settings, work)
+    rows = with_cluster(settings, work)
     if dry_run and output is Format.TEXT:
         print("dry run: nothing was changed. The configs would be:")
     show(rows, output, nothing=f"{name} has only default configs; --all shows them")
@@ -261,19 +265,19 @@ def trim(
     from redbroker.operations import topics
 
     position = Position.parse(before)
-    settings = settings_for(storage)
+    settings = cluster_settings(storage)
 
-    async def look(engine: Engine) -> tuple[dict[int, int], int]:
-        topic = topic_named(engine, name)
-        targets, lost = await topics.plan_trim(engine, topic, position, partition or range(topic.partitions))
+    async def look(cluster: Cluster) -> tuple[dict[int, int], int]:
+        topic = await find_topic(cluster, name)
+        targets, lost = await topics.plan_trim(cluster, topic, position, partition or range(topic.partitions))
         return targets, sum(lost.values())
 
-    targets, lost = with_engine(settings, look)
+    targets, lost = with_cluster(settings, look)
     if not confirm(f"delete {counted(lost, 'record')} of {name}", yes=yes, dry_run=dry_run):
         return
 
-    async def work(engine: Engine) -> list[dict[str, Any]]:
-        starts = await topics.trim(engine, topic_named(engine, name), targets)
+    async def work(cluster: Cluster) -> list[dict[str, Any]]:
+        starts = await topics.trim(cluster, await find_topic(cluster, name), targets)
         return [{"partition": index, "start": start} for index, start in starts.items()]
 
-    show(with_engine(settings, work), output)
+    show(with_cluster(settings, work), output)

@@ -8,7 +8,7 @@ import typer
 
 from redbroker.cli.completion import transactional_ids
 from redbroker.cli.output import print_json, print_page, show, table
-from redbroker.cli.running import settings_for
+from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import (
     DryRunOption,
     Format,
@@ -17,16 +17,16 @@ from redbroker.cli.shared import (
     YesOption,
     confirm,
     in_storage,
-    with_engine,
+    with_cluster,
 )
 from redbroker.logs import printable
-from redbroker.operations.transactions import check_abortable, existing, finish, partitions, row
+from redbroker.operations.clusters import is_port, report
 from redbroker.operations.wording import age
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from redbroker.engine import Engine
+    from redbroker.operations.clusters import Cluster
 
 app = typer.Typer(no_args_is_help=True, help="Show transactions, and abort those that hold up consumers.")
 
@@ -49,13 +49,14 @@ def list_transactions(
     """List the last transaction of each transactional id: first the open ones, the oldest first."""
     wanted = {each.lower() for each in state}
 
-    async def work(engine: Engine) -> list[dict[str, Any]]:
-        found = await engine.transactions.get_all(await engine.transactions.names())
-        rows = [row(engine, name, each) for name, each in found.items() if not wanted or each.state.lower() in wanted]
+    async def work(cluster: Cluster) -> list[dict[str, Any]]:
+        rows = [
+            row for row in await report(cluster, "transactions.rows") if not wanted or row["state"].lower() in wanted
+        ]
         return sorted(rows, key=lambda each: (-(each["open_s"] or 0), each["transactional_id"]))
 
-    settings = settings_for(storage)
-    rows = with_engine(settings, work)
+    settings = cluster_settings(storage)
+    rows = with_cluster(settings, work)
     if output is Format.TEXT:
         rows = [each | {name: ", ".join(each[name]) or None for name in ("topics", "groups")} for each in rows]
     nothing = f"no transactions in state {' or '.join(state)}" if state else "no transactional ids yet"
@@ -65,12 +66,8 @@ def list_transactions(
 @app.command()
 def describe(name: Id, storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
     """Show a transaction, its partitions, and how many records it withholds from consumers with read_committed."""
-
-    async def work(engine: Engine) -> dict[str, Any]:
-        found = await existing(engine, name)
-        return row(engine, name, found) | {"partitions": await partitions(engine, found)}
-
-    print_page(output, with_engine(settings_for(storage), work), render)
+    seen = with_cluster(cluster_settings(storage), lambda cluster: report(cluster, "transaction.snapshot", name))
+    print_page(output, seen, render)
 
 
 @app.command()
@@ -85,25 +82,24 @@ def abort(
 
     This is rarely necessary: a transaction ends by itself after the transaction.timeout.ms of its producer.
     """
-    settings = settings_for(storage)
-
-    async def look(engine: Engine) -> tuple[int, str]:
-        found = await existing(engine, name)
-        check_abortable(name, found)
-        return found.number, age(row(engine, name, found)["open_s"])
-
-    number, open_for = with_engine(settings, look)
+    settings = cluster_settings(storage)
+    found = with_cluster(settings, lambda cluster: report(cluster, "transaction.abortable", name))
+    number, open_for = found["number"], age(found["open_s"])
     if not confirm(f"abort the transaction of {name}, which is open for {open_for}", yes=yes, dry_run=dry_run):
         return
 
-    async def work(engine: Engine) -> bool:
-        aborted = await engine.transactions.abort(name, number)
+    async def work(cluster: Cluster) -> bool:
+        if is_port(cluster):
+            return await cluster.abort(name, number)
+        from redbroker.reports.transactions import finish
+
+        aborted = await cluster.transactions.abort(name, number)
         if aborted:
-            await engine.changes.record("abort transaction", transactional_id=name)
-        await finish(engine, name)
+            await cluster.changes.record("abort transaction", transactional_id=name)
+        await finish(cluster, name)
         return aborted
 
-    aborted = with_engine(settings, work)
+    aborted = with_cluster(settings, work)
     if output is Format.JSON:
         print_json({"transactional_id": name, "aborted": aborted})
     elif aborted:

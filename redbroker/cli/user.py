@@ -14,7 +14,7 @@ import typer
 
 from redbroker.cli.completion import user_names
 from redbroker.cli.output import print_json, print_result, show
-from redbroker.cli.running import settings_for
+from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import (
     DryRunOption,
     Format,
@@ -23,19 +23,20 @@ from redbroker.cli.shared import (
     YesOption,
     confirm,
     in_storage,
-    with_engine,
+    with_cluster,
 )
 from redbroker.errors import UsageError
 from redbroker.logs import printable
 from redbroker.operations.names import check_plain, user_name
-from redbroker.operations.users import PASSWORD_BYTES_MAX, check_password, password_fields, removed_fields
+from redbroker.operations.security import security_of
+from redbroker.operations.users import PASSWORD_BYTES_MAX, check_password
 from redbroker.secret_files import shown
-from redbroker.security.scram import Mechanism, ScramCredential
-from redbroker.security.users import name_problem, password_problem, users_of
+from redbroker.security.scram import Mechanism
+from redbroker.security.users import name_problem, password_problem
 from redbroker.text_files import password_in
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
+    from redbroker.operations.clusters import Cluster
 
 app = typer.Typer(no_args_is_help=True, help="Create, list and delete the users that log in to workers.")
 
@@ -62,20 +63,15 @@ def create(
     name = user_name(name)
     if problem := name_problem(name):
         raise UsageError(problem)
-    settings = settings_for(storage)
-    exists = name in with_engine(settings, stored_users)
+    settings = cluster_settings(storage)
+    exists = name in with_cluster(settings, stored_users)
     if not exists:
         check_plain(name, "user create")
     elif not replace:
         raise UsageError(f"the user {name} exists; fix: add --replace to give it another password")
     mechanisms = [each for each in Mechanism if mechanism in (None, each.sasl_name)]
-    fields = password_fields(name, read_password(password_file), mechanisms)
-
-    async def work(engine: Engine) -> None:
-        await engine.security.load()
-        await engine.security.change(users=removed_fields(engine.security.users, [name]) | fields)
-
-    with_engine(settings, work)
+    password = read_password(password_file)
+    with_cluster(settings, lambda cluster: security_of(cluster).set_password(name, password, mechanisms))
     if output is Format.JSON:
         print_json({"user": name, "mechanisms": [each.sasl_name for each in mechanisms]})
     else:
@@ -86,10 +82,10 @@ def create(
 @app.command("list")
 def list_users(storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
     """List the users and the mechanisms that they can use."""
-    settings = settings_for(storage)
-    users = with_engine(settings, stored_users)
+    settings = cluster_settings(storage)
+    users = with_cluster(settings, stored_users)
     rows: list[dict[str, Any]] = [
-        {"user": name, "mechanisms": [each.sasl_name for each in credentials]} for name, credentials in users.items()
+        {"user": name, "mechanisms": [each.sasl_name for each in mechanisms]} for name, mechanisms in users.items()
     ]
     if output is Format.TEXT:
         rows = [row | {"mechanisms": ", ".join(row["mechanisms"])} for row in rows]
@@ -106,24 +102,18 @@ def delete(
 ) -> None:
     """Delete users. Workers close their connections at once. Their ACLs remain."""
     names = [user_name(name) for name in names]
-    settings = settings_for(storage)
-    if missing := set(names) - with_engine(settings, stored_users).keys():
+    settings = cluster_settings(storage)
+    if missing := set(names) - with_cluster(settings, stored_users).keys():
         raise UsageError(f"there is no user {min(missing)}; `redbroker user list` shows all users")
     if not confirm(f"delete {', '.join(names)}", yes=yes, dry_run=dry_run):
         return
-
-    async def work(engine: Engine) -> None:
-        await engine.security.load()
-        await engine.security.change(users=removed_fields(engine.security.users, names))
-
-    with_engine(settings, work)
+    with_cluster(settings, lambda cluster: security_of(cluster).delete_users(names))
     print_result(output, f"deleted {', '.join(map(printable, names))}", [{"deleted": name} for name in names])
 
 
-async def stored_users(engine: Engine) -> dict[str, dict[Mechanism, ScramCredential]]:
-    """Return the users with their credentials."""
-    await engine.security.load()
-    return users_of(engine.security.users)
+async def stored_users(cluster: Cluster) -> dict[str, list[Mechanism]]:
+    """Return the users with their mechanisms."""
+    return await security_of(cluster).users()
 
 
 def read_password(file: Path | None) -> str:

@@ -15,7 +15,7 @@ from typing import Any, ClassVar, TypeVar
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from redbroker.client.foreign_settings import advice
-from redbroker.config import WORKERS_ONLY, Settings, SettingsError, setting_name
+from redbroker.config import COMMANDS_ONLY, WORKERS_ONLY, Settings, SettingsError, setting_name
 from redbroker.errors import did_you_mean
 from redbroker.fields import units_of
 
@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 WARNINGS_MAX = 1_000
 """How many warnings a process remembers."""
 
-STORAGE_SETTINGS = Settings.model_fields.keys() - WORKERS_ONLY
+STORAGE_SETTINGS = Settings.model_fields.keys() - WORKERS_ONLY - COMMANDS_ONLY
 """The settings of the storage that the SDK uses."""
 
 

@@ -15,8 +15,8 @@ from redbroker.console.rendering import page
 from redbroker.engine.log.log import values
 from redbroker.errors import KafkaError
 from redbroker.operations.groups import snapshot
-from redbroker.operations.lag import rows_of
 from redbroker.operations.wording import ranges
+from redbroker.reports.groups import rows_of
 
 if TYPE_CHECKING:
     from starlette.requests import Request

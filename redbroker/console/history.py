@@ -19,7 +19,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.errors import KafkaError
-from redbroker.operations.lag import by_lag, rows_of
+from redbroker.operations.lag import by_lag
+from redbroker.reports.groups import rows_of
 from redbroker.types import portions
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from redbroker.console.forms import form_of
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
 from redbroker.errors import KafkaError, UsageError
-from redbroker.operations.transactions import check_abortable, existing, finish, first_offsets, partitions, row
+from redbroker.reports.transactions import check_abortable, existing, finish, first_offsets, partitions, row
 from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:

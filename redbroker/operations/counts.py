@@ -8,20 +8,22 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
+from redbroker.operations.clusters import is_port
 
-CALLS_MAX = 200
-"""Calls for each partition with transactions. So about 100,000 batches are exact, and the rest counts by offsets."""
+if TYPE_CHECKING:
+    from redbroker.engine.cluster.topic import Topic
+    from redbroker.operations.clusters import Cluster
 
 
 async def records_between(
-    engine: Engine, topic: Topic, starts: Mapping[int, int], ends: Mapping[int, int], calls_max: int = CALLS_MAX
+    cluster: Cluster, topic: Topic, starts: Mapping[int, int], ends: Mapping[int, int], calls_max: int | None = None
 ) -> dict[int, int]:
     """The number of records in each partition from its start to its end. If it cannot be read, that of offsets."""
-    wanted = [(topic, number, start, max(start, ends[number])) for number, start in starts.items()]
-    return {
-        number: end - start if found is None else found.records
-        for (_, number, start, end), found in zip(wanted, await engine.status.count(wanted, calls_max), strict=True)
-    }
+    from redbroker.reports.topics import COUNT_CALLS_MAX, records_in_ranges
+
+    ranges = [(number, start, ends[number]) for number, start in starts.items()]
+    if is_port(cluster):
+        counts = await cluster.connection.report("topic.counts", topic.name, ranges)
+    else:
+        counts = await records_in_ranges(cluster, topic, ranges, calls_max or COUNT_CALLS_MAX)
+    return dict(zip(starts, counts, strict=True))

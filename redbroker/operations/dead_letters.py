@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.client.app.retries import PREFIX, History, history_of
 from redbroker.client.types import ConsumerRecord
-from redbroker.engine.log.offset_ranges import OffsetRanges, load_resent
+from redbroker.engine.log.offset_ranges import OffsetRanges
 from redbroker.engine.shares.dead_letters import PREFIX as KAFKA
 from redbroker.errors import KafkaError
+from redbroker.operations.clusters import is_port, report
 from redbroker.operations.counts import records_between
 from redbroker.operations.nearest import nearest_record
 from redbroker.operations.positions import Position, resolve
@@ -21,8 +22,8 @@ from redbroker.types import portions
 from redbroker.wire.records import Record
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
+    from redbroker.operations.clusters import Cluster
 
 TOPICS_AT_ONCE = 50
 """Number of topics whose newest batches are read at the same time, to find those with dead letters."""
@@ -79,24 +80,26 @@ def _translated(record: Record) -> Record:
     return record._replace(headers=[*own, *((PREFIX + name, value) for name, value in found.items())])
 
 
-async def dead_letter_topics(engine: Engine, topics: Sequence[Topic] | None = None) -> list[Topic]:
+async def dead_letter_topics(cluster: Cluster, topics: Sequence[Topic] | None = None) -> list[Topic]:
     """Those of the topics, or of all, whose newest record is a dead letter."""
     if topics is None:
-        topics = sorted(engine.topics.all().values(), key=lambda topic: topic.name)
+        topics = sorted(cluster.topics.all().values(), key=lambda topic: topic.name)
+    if is_port(cluster):
+        topics = [each for each in topics if cluster.topics.is_readable(each.name)]
     found: list[Topic] = []
     for some in portions(topics, TOPICS_AT_ONCE):
-        dead = await asyncio.gather(*(_ends_dead(engine, topic) for topic in some))
+        dead = await asyncio.gather(*(_ends_dead(cluster, topic) for topic in some))
         found += [topic for topic, is_dead in zip(some, dead, strict=True) if is_dead]
     return found
 
 
-async def _ends_dead(engine: Engine, topic: Topic) -> bool:
-    bounds = await engine.log.bounds([(topic, index) for index in range(topic.partitions)], fail_fast=True)
+async def _ends_dead(cluster: Cluster, topic: Topic) -> bool:
+    bounds = await cluster.log.bounds([(topic, index) for index in range(topic.partitions)], fail_fast=True)
     logs = {index: bound for index, bound in enumerate(bounds) if not isinstance(bound, KafkaError)}
     newest = max(logs, key=lambda index: logs[index].max_timestamp, default=None)
     if newest is None or logs[newest].high_watermark == logs[newest].log_start_offset:
         return False
-    last = await nearest_record(engine, topic, newest, logs[newest].high_watermark - 1, -1)
+    last = await nearest_record(cluster, topic, newest, logs[newest].high_watermark - 1, -1)
     return last is not None and letter_of(topic, newest, last) is not None
 
 
@@ -104,17 +107,17 @@ Span = tuple[dict[int, int], dict[int, int]]
 """First offset, and offset after the last, of each partition."""
 
 
-async def newest(engine: Engine, topic: Topic, count: int) -> Span:
+async def newest(cluster: Cluster, topic: Topic, count: int) -> Span:
     """The last `count` records of each partition."""
     positions = Position("last", count), Position("end")
-    starts, ends = [await resolve(engine, topic, each, range(topic.partitions)) for each in positions]
+    starts, ends = [await resolve(cluster, topic, each, range(topic.partitions)) for each in positions]
     return starts, ends
 
 
-async def span_of(engine: Engine, topic: Topic, chosen: Collection[tuple[int, int]]) -> Span:
+async def span_of(cluster: Cluster, topic: Topic, chosen: Collection[tuple[int, int]]) -> Span:
     """From the first to the last record chosen as (partition, offset); the whole topic if none is chosen."""
     partitions = {partition for partition, _ in chosen} or range(topic.partitions)
-    starts, ends = [await resolve(engine, topic, Position(kind), partitions) for kind in ("start", "end")]
+    starts, ends = [await resolve(cluster, topic, Position(kind), partitions) for kind in ("start", "end")]
     for partition in partitions if chosen else ():
         offsets = [offset for index, offset in chosen if index == partition]
         starts[partition] = max(starts[partition], min(offsets))
@@ -122,9 +125,9 @@ async def span_of(engine: Engine, topic: Topic, chosen: Collection[tuple[int, in
     return starts, ends
 
 
-async def letters(engine: Engine, topic: Topic, span: Span) -> AsyncIterator[Letter]:
+async def letters(cluster: Cluster, topic: Topic, span: Span) -> AsyncIterator[Letter]:
     """The dead letters in a part of the topic; those of one partition in their order."""
-    reader = Reader(engine, topic, *span)
+    reader = Reader(cluster, topic, *span)
     while not reader.done:
         for found in await reader.batches():
             for record in reader.records(found):  # decodes one batch at a time: callers may stop early
@@ -132,17 +135,16 @@ async def letters(engine: Engine, topic: Topic, span: Span) -> AsyncIterator[Let
                     yield letter
 
 
-async def resent_of(engine: Engine, topic: Topic) -> list[OffsetRanges]:
+async def resent_of(cluster: Cluster, topic: Topic) -> list[OffsetRanges]:
     """For each partition, which letters were sent again."""
-    partitions = [engine.log.partitions.get(topic, index) for index in range(topic.partitions)]
-    return await asyncio.gather(*(load_resent(engine.storage, each) for each in partitions))
+    return [OffsetRanges(each) for each in await report(cluster, "topic.resent", topic.name)]
 
 
-async def waiting_in(engine: Engine, topic: Topic) -> tuple[int, int]:
+async def waiting_in(cluster: Cluster, topic: Topic) -> tuple[int, int]:
     """The number of records that were not resent, and of those that were."""
-    starts, ends = await span_of(engine, topic, ())
-    resent = sum(each.count(starts[index], ends[index]) for index, each in enumerate(await resent_of(engine, topic)))
-    return sum((await records_between(engine, topic, starts, ends)).values()) - resent, resent
+    starts, ends = await span_of(cluster, topic, ())
+    resent = sum(each.count(starts[index], ends[index]) for index, each in enumerate(await resent_of(cluster, topic)))
+    return sum((await records_between(cluster, topic, starts, ends)).values()) - resent, resent
 
 
 # --- newest first ---------------------------------------------------------------------------------------------------
@@ -164,14 +166,14 @@ class Recent(NamedTuple):
         return ends if any(end > self.starts[partition] for partition, end in ends.items()) else None
 
 
-async def recent(engine: Engine, topic: Topic, ends: Mapping[int, int], count: int, seconds_max: float) -> Recent:
+async def recent(cluster: Cluster, topic: Topic, ends: Mapping[int, int], count: int, seconds_max: float) -> Recent:
     """Up to `count` letters before the offsets `ends`. Stops after `seconds_max` or RECENT_BYTES.
 
     The letters of one partition keep their order, even if their timestamps do not.
     """
     now_s = asyncio.get_running_loop().time
     deadline_s, portion, nbytes = now_s() + seconds_max, FIRST_PORTION, 0
-    starts = await resolve(engine, topic, Position("start"), ends)
+    starts = await resolve(cluster, topic, Position("start"), ends)
     lows = {partition: max(end, starts[partition]) for partition, end in ends.items()}
     waiting: dict[int, list[Letter]] = {partition: [] for partition in ends}  # those read, the oldest first
     found: list[Letter] = []
@@ -184,7 +186,7 @@ async def recent(engine: Engine, topic: Topic, ends: Mapping[int, int], count: i
             before = {each: lows[each] for each in unknown}
             after = {each: max(starts[each], lows[each] - portion) for each in unknown}
             more = await _at_most(
-                letters(engine, topic, (dict(after), before)), RECENT_BYTES if portion > 1 else math.inf
+                letters(cluster, topic, (dict(after), before)), RECENT_BYTES if portion > 1 else math.inf
             )
             if more is None:
                 portion = 1

@@ -6,24 +6,25 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from redbroker.errors import ErrorCode, KafkaError, did_you_mean
+from redbroker.reports import everything
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
+    from redbroker.operations.clusters import Cluster
 
 
-def everything(_: str) -> bool:
-    """Names all topics or groups in an error. Commands have all rights."""
-    return True
-
-
-def topic_named(engine: Engine, name: str, visible: Callable[[str], bool] = everything) -> Topic:
+def topic_named(cluster: Cluster, name: str, visible: Callable[[str], bool] = everything) -> Topic:
     """The topic; raises UNKNOWN_TOPIC_OR_PARTITION with a similar `visible` name if it does not exist."""
-    topic: Topic | None = engine.topics.get(name)
+    topic: Topic | None = cluster.topics.get(name)
     if topic is None:
-        meant = did_you_mean(name, filter(visible, engine.topics.all()), "; `redbroker topic list` shows all topics.")
+        meant = did_you_mean(name, filter(visible, cluster.topics.all()), "; `redbroker topic list` shows all topics.")
         raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {quoted(name)}{meant}")
     return topic
+
+
+async def find_topic(cluster: Cluster, name: str) -> Topic:
+    """The same for a command. Through the Kafka port, it raises TOPIC_AUTHORIZATION_FAILED if the topic is hidden."""
+    return await cluster.topics.find(name) or topic_named(cluster, name)
 
 
 def quoted(name: str) -> str:

@@ -10,8 +10,8 @@ from redbroker.operations.payload import Payload
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
+    from redbroker.operations.clusters import Cluster
     from redbroker.wire.records import Record
 
 MARKERS_SKIPPED_MAX = 8
@@ -19,21 +19,21 @@ MARKERS_SKIPPED_MAX = 8
 
 
 async def nearest_record(
-    engine: Engine, topic: Topic, partition: int, offset: int, step: Literal[1, -1]
+    cluster: Cluster, topic: Topic, partition: int, offset: int, step: Literal[1, -1]
 ) -> Record | None:
     """The record at an offset, or the next one in the direction of `step`. None if it cannot be read.
 
     One batch that cannot be decoded must not hide the records of other topics, so its error is not raised.
     """
     for _ in range(MARKERS_SKIPPED_MAX):
-        [result] = await engine.log.read([Read(topic, partition, offset, 1)], max_bytes=1)
+        [result] = await cluster.log.read([Read(topic, partition, offset, 1)], max_bytes=1)
         if not isinstance(result, ReadResult) or not result.batches:
             return None
         stored = result.batches[0]
         try:
             header = read_header(stored.batch)
             if not header.control:
-                whole = Payload.of(stored, engine.settings.frame_bytes_max)
+                whole = Payload.of(stored, cluster.settings.frame_bytes_max)
                 return next(whole.since(offset), None) or (whole.record(-1) if step < 0 and header.count else None)
         except (KafkaError, MemoryError):
             return None

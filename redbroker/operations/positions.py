@@ -18,9 +18,9 @@ from redbroker.operations.moments import is_future, moment_ms, moment_text
 from redbroker.units import time_ms
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.log import Bounds
+    from redbroker.operations.clusters import Cluster
 
 STEPS_MAX = 20
 """How often `last` goes back for records that transaction markers have replaced. Each step usually halves them."""
@@ -69,7 +69,7 @@ def _moment_ms(word: str) -> int:
 
 
 async def resolve(
-    engine: Engine,
+    cluster: Cluster,
     topic: Topic,
     position: Position,
     partitions: Iterable[int],
@@ -86,9 +86,9 @@ async def resolve(
     for partition in wanted:
         if not 0 <= partition < topic.partitions:
             raise UsageError(topic.partition_error(partition))
-    bounds = [raised(bound) for bound in await engine.log.bounds([(topic, partition) for partition in wanted])]
+    bounds = [raised(bound) for bound in await cluster.log.bounds([(topic, partition) for partition in wanted])]
     if position.kind == "time":
-        found = await engine.log.find_time([(topic, partition, position.value) for partition in wanted])
+        found = await cluster.log.find_time([(topic, partition, position.value) for partition in wanted])
         hits = [raised(answer) for answer in found]
         if not (until or any(hits)) and is_future(position.value):
             raise UsageError(f"{moment_text(position.value)} is in the future; fix: use a time that has passed, or end")
@@ -101,18 +101,18 @@ async def resolve(
     if position.kind == "offset" and not until:
         _require_no_time(topic, position.value, bounds)
     at = {each: _within(position, bound) for each, bound in zip(wanted, bounds, strict=True)}
-    return await _last(engine, topic, position.value, at, bounds) if position.kind == "last" else at
+    return await _last(cluster, topic, position.value, at, bounds) if position.kind == "last" else at
 
 
 async def _last(
-    engine: Engine, topic: Topic, count: int, at: dict[int, int], bounds: Iterable[Bounds]
+    cluster: Cluster, topic: Topic, count: int, at: dict[int, int], bounds: Iterable[Bounds]
 ) -> dict[int, int]:
     """Where the last `count` records begin. `at` is where they would begin without transactions."""
     logs = dict(zip(at, bounds, strict=True))
     ends, left = {number: log.high_watermark for number, log in logs.items()}, dict(at)
     for _ in range(STEPS_MAX):
         left = {number: at[number] for number in left if at[number] > logs[number].log_start_offset}
-        found = await records_between(engine, topic, left, ends)
+        found = await records_between(cluster, topic, left, ends)
         left = {number: count - found[number] for number in left if found[number] < count}
         if not left:
             break

@@ -4,7 +4,7 @@ A queue with priorities also reads `NAME.high` and `NAME.low`. Jobs that failed 
 
     row        {queue, waiting, delayed, running, retrying, dead_letters, workers, oldest_s, error}
     snapshot   a row, with {schedules: [{name, topic, every, tz, next_ms}], configs: {name: value}}, and the snapshot of
-               the group (groups.py)
+               the group (reports/groups.py)
 
 `workers` is the number of processes, and `oldest_s` the age of the oldest job that is not finished. Dead letters that
 were resent do not count. `configs` are those of the group, which limit workers with Kafka's clients. If a partition
@@ -23,7 +23,8 @@ from redbroker.engine.cluster.configs import dlq_of
 from redbroker.engine.log.log import values
 from redbroker.errors import ErrorCode, KafkaError, did_you_mean
 from redbroker.operations.dead_letters import waiting_in
-from redbroker.operations.groups import BACKLOG, snapshot
+from redbroker.operations.groups import snapshot
+from redbroker.reports.groups import BACKLOG
 from redbroker.types import portions
 from redbroker.wire.records import iter_records
 
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.shares.delayed import Schedule
+    from redbroker.operations.clusters import Cluster
 
 __all__ = ["cancel_job", "dlq_of", "next_delayed", "queue_names", "queue_rows", "queue_snapshot"]
 
@@ -39,10 +41,11 @@ DELAYED_SHOWN = 10
 NUMBERS = (*BACKLOG, "dead_letters", "workers", "oldest_s")
 
 
-async def queue_names(engine: Engine) -> list[str]:
+async def queue_names(cluster: Cluster) -> list[str]:
     """The names of all queues."""
-    await engine.topics.reload()  # an app may have just created one
-    return sorted(each.name for each in await engine.groups.list(types=("share",)) if each.name in engine.topics.all())
+    await cluster.topics.reload()  # an app may have just created one
+    shared = await cluster.groups.list(types=("share",))
+    return sorted(each.name for each in shared if each.name in cluster.topics.all())
 
 
 async def queue_rows(engine: Engine, names: Collection[str]) -> list[dict[str, Any]]:

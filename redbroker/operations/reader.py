@@ -15,9 +15,9 @@ from redbroker.operations.payload import Payload
 from redbroker.wire.records import Record, read_header
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.log import StoredBatch
+    from redbroker.operations.clusters import Cluster
     from redbroker.wire.records import BatchHeader
 
 log = logging.getLogger(__name__)
@@ -34,21 +34,21 @@ RETRY_S = 0.1
 
 
 async def log_ends(
-    engine: Engine, topic: Topic, partitions: Iterable[int], wait_s: float
+    cluster: Cluster, topic: Topic, partitions: Iterable[int], wait_s: float
 ) -> tuple[dict[int, int], int]:
     """The log end offset of each partition now, and how many records before it stay unreadable for `wait_s` seconds.
 
     Consumers read only up to the high watermark. Under load, it reaches the log end offset a moment later.
     """
     wanted = [(topic, partition) for partition in partitions]
-    bounds = [raised(bound) for bound in await engine.log.bounds(wanted)]
+    bounds = [raised(bound) for bound in await cluster.log.bounds(wanted)]
     ends = [bound.log_end_offset for bound in bounds]
     deadline_s = time.monotonic() + wait_s
     while hidden := sum(max(0, end - bound.high_watermark) for end, bound in zip(ends, bounds, strict=True)):
         if time.monotonic() > deadline_s:
             break
         await asyncio.sleep(RETRY_S)
-        bounds = [raised(bound) for bound in await engine.log.bounds(wanted)]
+        bounds = [raised(bound) for bound in await cluster.log.bounds(wanted)]
     return {partition: end for (_, partition), end in zip(wanted, ends, strict=True)}, hidden
 
 
@@ -68,14 +68,14 @@ class Reader:
     """
 
     def __init__(
-        self, engine: Engine, topic: Topic, starts: dict[int, int], ends: dict[int, int] | None = None
+        self, cluster: Cluster, topic: Topic, starts: dict[int, int], ends: dict[int, int] | None = None
     ) -> None:
-        self.engine = engine
+        self.cluster = cluster
         self.topic = topic
         self.next = starts
         self.ends = ends
-        self.bytes_max = engine.settings.frame_bytes_max
-        self.timeout_s = engine.settings.storage_timeout_ms / 1_000
+        self.bytes_max = cluster.settings.frame_bytes_max
+        self.timeout_s = cluster.settings.storage_timeout_ms / 1_000
         self.unstable = 0  # records that follow the beginning of an open transaction
         self.failed_since_s: dict[int, float] = {}  # partition -> time of its first failed read in a row
 
@@ -94,7 +94,7 @@ class Reader:
         reads = [Read(self.topic, index, self.next[index], READ_BYTES, committed=True) for index in wanted]
         read_now: list[tuple[Read, ReadResult]] = []
         found: list[Found] = []
-        for read, result in zip(reads, await self.engine.log.read(reads, max_bytes=READ_BYTES), strict=True):
+        for read, result in zip(reads, await self.cluster.log.read(reads, max_bytes=READ_BYTES), strict=True):
             index = read.partition
             if isinstance(result, ReadResult):
                 read_now.append((read, result))
@@ -112,7 +112,7 @@ class Reader:
                     self.unstable += max(0, min(self.ends[index], result.high_watermark) - self.next[index])
                     self.ends[index] = self.next[index]
             elif result.code == ErrorCode.OFFSET_OUT_OF_RANGE:  # retention deleted these records meanwhile
-                (bound,) = await self.engine.log.bounds([(self.topic, index)])
+                (bound,) = await self.cluster.log.bounds([(self.topic, index)])
                 self.next[index] = raised(bound).log_start_offset
             elif not result.retriable or self._failed_for_s(index) > self.timeout_s:
                 raise result
@@ -120,7 +120,7 @@ class Reader:
         first = next(iter(self.next))
         self.next[first] = self.next.pop(first)
         if not found and self.ends is None and len(read_now) == len(reads):
-            await self.engine.log.wait(read_now, 1, WAIT_S)
+            await self.cluster.log.wait(read_now, 1, WAIT_S)
         elif not found and self.failed_since_s:
             await asyncio.sleep(RETRY_S)
         return found

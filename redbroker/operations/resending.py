@@ -11,42 +11,31 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
-from redbroker.client.app.queues.job import ID, UNIQUE
-from redbroker.client.app.queues.repeated import repeated
-from redbroker.client.app.queues.waiting_jobs import UNIQUE_PARTITION
+from redbroker.client.app.queues.job import UNIQUE
 from redbroker.client.errors import BrokenBatchError
-from redbroker.client.producer.producer import Producer
-from redbroker.engine.log.offset_ranges import OffsetRanges, save_resent
-from redbroker.engine.scripts import script
+from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges
 from redbroker.engine.shares.dead_letters import MESSAGES
-from redbroker.engine.shares.delayed import new_id
 from redbroker.errors import ErrorCode, KafkaError, UsageError
+from redbroker.operations.clusters import is_port
 from redbroker.operations.dead_letters import Letter, Span, cause_kind, letters, resent_of, span_of
-from redbroker.wire.records import build_batch
 
 if TYPE_CHECKING:
     from redbroker.client.connection import Connection
-    from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
-
-DELIVERY_TIMEOUT_MS = 30_000
+    from redbroker.operations.clusters import Cluster
+    from redbroker.operations.port.port import Port
+    from redbroker.operations.port.senders import PortSender
+    from redbroker.operations.senders import Sender
 
 PORTION = 100
 """Letters per portion. As many may be sent twice if the process is killed."""
-
-TAKEN = "an unfinished job has the same unique text"
-
-LEASE_MS = 15_000
-"""How long a killed process keeps others from resending the letters of its topic."""
 
 
 class BusyError(UsageError):
@@ -81,7 +70,7 @@ class Resending:
 
 
 async def resend(
-    connection: Connection,
+    connection: Connection | Port,
     topic: Topic,
     selection: Selection,
     advance: Callable[[int], Any] = lambda count: None,
@@ -94,11 +83,11 @@ async def resend(
 
     `refusal` returns why nothing may be sent to a topic, or an empty text.
     """
-    engine, now_s = connection.engine, asyncio.get_running_loop().time
-    deadline_s = now_s() + seconds_max
-    async with _alone(engine, topic), Producer(connection, delivery_timeout_ms=DELIVERY_TIMEOUT_MS) as producer:
-        resent = await resent_of(engine, topic)
-        starts, ends = span or await span_of(engine, topic, selection.places)
+    sender, now_s = _sender(connection, topic), asyncio.get_running_loop().time
+    cluster, deadline_s = sender.cluster, now_s() + seconds_max
+    async with _alone(sender, topic), sender.producer:
+        resent = await resent_of(cluster, topic)
+        starts, ends = span or await span_of(cluster, topic, selection.places)
         outcome = Resending(set(selection.places), dict(starts))
         for partition, start in starts.items() if not (span or selection.places) else ():
             resent[partition].drop_before(start)
@@ -106,19 +95,19 @@ async def resend(
         looked = 0
 
         async def finish() -> None:
-            await _uninterrupted(_send(engine, producer, topic, portion, resent, outcome))
+            await _uninterrupted(_send(sender, portion, resent, outcome))
             advance(len(portion))
             portion.clear()
 
         try:
-            async for letter in letters(engine, topic, (dict(starts), dict(ends))):
+            async for letter in letters(cluster, topic, (dict(starts), dict(ends))):
                 if now_s() > deadline_s and looked >= PORTION:  # a slow call gets further, too
                     break
                 looked += 1
                 outcome.next[letter.partition] = letter.record.offset + 1
                 if not _is_selected(letter, selection, resent, outcome):
                     continue
-                if reason := await _obstacle(engine, letter, refusal):
+                if reason := await _obstacle(cluster, letter, refusal):
                     outcome.left[reason] += 1
                     continue
                 if selection.corrected is not None:
@@ -131,8 +120,18 @@ async def resend(
             await finish()
         finally:
             if count := outcome.sent.total():
-                await _uninterrupted(engine.changes.record("resend dead letters", topic=topic.name, letters=count))
+                await _uninterrupted(sender.record(count))
     return outcome
+
+
+def _sender(connection: Connection | Port, topic: Topic) -> Sender | PortSender:
+    if is_port(connection):
+        from redbroker.operations.port.senders import PortSender
+
+        return PortSender(connection, topic, uuid4().hex)
+    from redbroker.operations.senders import Sender
+
+    return Sender(connection, topic, uuid4().hex)
 
 
 def _is_selected(letter: Letter, selection: Selection, resent: list[OffsetRanges], outcome: Resending) -> bool:
@@ -147,7 +146,7 @@ def _is_selected(letter: Letter, selection: Selection, resent: list[OffsetRanges
     return not selection.cause or cause_kind(letter.header("cause")) == selection.cause
 
 
-async def _obstacle(engine: Engine, letter: Letter, refusal: Callable[[str], str]) -> str:
+async def _obstacle(cluster: Cluster, letter: Letter, refusal: Callable[[str], str]) -> str:
     """Why a letter cannot be sent, or an empty text."""
     origin = letter.history.topic
     if letter.header("cause").startswith(BrokenBatchError.__name__):
@@ -156,26 +155,27 @@ async def _obstacle(engine: Engine, letter: Letter, refusal: Callable[[str], str
         return "it has no copy of its record. Fix: set errors.deadletterqueue.copy.record.enable=true for the group"
     if reason := refusal(origin):
         return reason
-    return "" if await engine.topics.find(origin) else f"there is no topic {origin}"  # a producer would create it
+    try:
+        return "" if await cluster.topics.find(origin) else f"there is no topic {origin}"  # a producer would create it
+    except KafkaError as error:
+        if error.code is not ErrorCode.TOPIC_AUTHORIZATION_FAILED:
+            raise
+        return str(error)
 
 
 async def _send(
-    engine: Engine,
-    producer: Producer,
-    topic: Topic,
-    portion: list[Letter],
-    resent: list[OffsetRanges],
-    outcome: Resending,
+    sender: Sender | PortSender, portion: list[Letter], resent: list[OffsetRanges], outcome: Resending
 ) -> None:
     """Send a portion and store which letters were sent. Skip a letter that its topic rejects; raise other failures."""
     failures: list[KafkaError] = []
+    sent: list[tuple[int, int]] = []
 
-    async def deliver(letter: Letter) -> bool:
+    async def deliver(letter: Letter) -> str:
         if unique := dict(letter.headers).get(UNIQUE):
-            return await _send_unique(engine, letter, unique)
+            return await sender.send_unique(letter, unique)
         record = letter.record
-        await producer.send(letter.history.topic, record.value, key=record.key, headers=letter.headers)
-        return True
+        await sender.producer.send(letter.history.topic, record.value, key=record.key, headers=letter.headers)
+        return ""
 
     deliveries = map(deliver, portion)
     for letter, result in zip(portion, await asyncio.gather(*deliveries, return_exceptions=True), strict=True):
@@ -183,30 +183,17 @@ async def _send(
             failures.append(result)
         elif isinstance(result, BaseException):
             raise result
-        elif not result:
-            outcome.left[TAKEN] += 1
+        elif result:
+            outcome.left[result] += 1
         else:
             outcome.sent[letter.history.topic] += 1
             resent[letter.partition].add(letter.record.offset)
-    for partition in {letter.partition for letter in portion}:
-        await save_resent(engine.storage, engine.log.partitions.get(topic, partition), resent[partition])
+            sent.append((letter.partition, letter.record.offset))
+    await sender.mark(sent, resent)
     for failure in failures:
         if failure.retriable:
             raise failure
         outcome.left[str(failure)] += 1
-
-
-async def _send_unique(engine: Engine, letter: Letter, unique: bytes) -> bool:
-    """Send a job with its unique text. Returns False if an unfinished job has this text."""
-    topic, record, id = await engine.topics.find(letter.history.topic), letter.record, new_id()
-    if topic is None:
-        raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {letter.history.topic}")
-    headers = [(name, id.encode() if name == ID else value) for name, value in letter.headers]
-    batch = build_batch([record._replace(offset=0, timestamp=int(time.time() * 1000), headers=headers)])
-    add = partial(
-        engine.delayed.add, topic, UNIQUE_PARTITION, letter.history.group, batch, 0, id=id, unique=unique.decode()
-    )
-    return await repeated(add, DELIVERY_TIMEOUT_MS / 1000) == id
 
 
 async def _uninterrupted(work: Coroutine[Any, Any, None]) -> None:
@@ -220,19 +207,16 @@ async def _uninterrupted(work: Coroutine[Any, Any, None]) -> None:
 
 
 @asynccontextmanager
-async def _alone(engine: Engine, topic: Topic) -> AsyncIterator[None]:
+async def _alone(sender: Sender | PortSender, topic: Topic) -> AsyncIterator[None]:
     """Hold the lease to resend the letters of a topic, and renew it."""
-    key, holder = engine.log.partitions.get(topic, 0).keys.resending, uuid4().hex
-
-    async def take(lease_ms: int) -> int:
-        return int(await engine.storage.run(script("take_resending"), (key,), (holder, lease_ms)))
 
     async def renew() -> None:
         while True:
             await asyncio.sleep(LEASE_MS / 3_000)
-            await take(LEASE_MS)
+            with suppress(KafkaError):  # the next attempt may be in time
+                await sender.lease()
 
-    if wait_ms := await take(LEASE_MS):
+    if wait_ms := await sender.lease():
         raise BusyError(
             f"Another process resends letters of {topic.name}; fix: wait until it ends."
             f" If it was killed, repeat this in {wait_ms / 1_000:.0f} s."
@@ -242,4 +226,4 @@ async def _alone(engine: Engine, topic: Topic) -> AsyncIterator[None]:
         yield
     finally:
         renewal.cancel()
-        await take(0)
+        await sender.lease(release=True)

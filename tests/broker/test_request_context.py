@@ -111,6 +111,12 @@ async def test_every_change_has_a_line(alice: Alice) -> None:
         "topics": [{"name": "orders", "partition_indexes": [0]}], "coordinator_epoch": 0,
     }  # fmt: skip
     assert await alice("WriteTxnMarkers", markers=[marker]) == f"abort transaction {shop.producer.id} orders:0"
+    number = (await shop.state()).number
+    assert await alice("AbortTransaction", transactional_id="shop", transaction=number) == "abort transaction shop"
+    assert not await alice("AbortTransaction", transactional_id="shop", transaction=number)
+    assert not await alice("MarkResent", topic="orders", holder="h")
+    letters = [{"partition": 0, "offset": 0}]
+    assert await alice("MarkResent", topic="orders", holder="h", letters=letters) == "resend dead letters orders 1"
 
     await engine.groups.share_heartbeat("jobs", ShareHeartbeat("m", 0, topics=("orders",)))
     await engine.groups.share_heartbeat("jobs", ShareHeartbeat("m", -1))

@@ -12,7 +12,7 @@ import pytest
 
 from redbroker import Connection, Context, Producer, RedBroker, Retry, Sent
 from redbroker.engine.log.log import Append, Read, ReadResult
-from redbroker.operations import dead_letters, resending
+from redbroker.operations import dead_letters, resending, senders
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.command import as_json, command, failure
 from tests.support.log_transactions import LogWriter
@@ -212,7 +212,7 @@ def test_letters_in_a_transaction_are_found(bury: Any, storage: Server) -> None:
 
 def test_a_killed_process_repeats_at_most_one_portion(bury: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     bury(250)
-    save, saved = resending.save_resent, 0
+    save, saved = senders.save_resent, 0
 
     async def killed(*args: Any) -> None:
         nonlocal saved
@@ -221,7 +221,7 @@ def test_a_killed_process_repeats_at_most_one_portion(bury: Any, monkeypatch: py
             raise OSError("killed")
         await save(*args)
 
-    monkeypatch.setattr(resending, "save_resent", killed)
+    monkeypatch.setattr(senders, "save_resent", killed)
     assert command("dlq", "resend", "dead", "--all", "--yes").code == 1
     assert command("dlq", "resend", "dead", "--all", "--yes").code == 0
     sent = Counter(command("consume", "orders").lines)

@@ -15,8 +15,8 @@ from redbroker.console.group_changes import partition_numbers, position_of
 from redbroker.engine.groups.offsets import Commit
 from redbroker.errors import UsageError
 from redbroker.machines.classic_group import Leave, LeaveGroup
-from redbroker.operations.applications import applications_of
 from redbroker.operations.positions import Position
+from redbroker.reports.applications import applications_of
 from redbroker.security.acls import Operation, ResourceType
 from tests.support.console import Site, allow, as_alice
 from tests.support.members import Member

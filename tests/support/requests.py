@@ -16,6 +16,7 @@ VALUES: dict[str, Any] = {
     "match": None,
     "member_epoch": -1,
     "records": a_batch(),
+    "report": "topic.bounds",
     "resource_type": 2,
     "session_epoch": -1,
     "state_filters": [],

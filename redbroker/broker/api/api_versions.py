@@ -8,6 +8,7 @@
 * A level is finalized when all workers support it, because clients may send their requests to any of them.
 * v5 adds the cluster id and node id that the client expects. If this worker has others, the error is
   REBOOTSTRAP_REQUIRED, and the client connects to its bootstrap servers again (KIP-1242).
+* RedBroker's own APIs are only listed for its own command. Some clients cannot read keys that they do not know.
 """
 
 from __future__ import annotations
@@ -59,21 +60,23 @@ Supported, Finalized = API.response.struct("supported_features"), API.response.s
 
 ZERO_LEVEL_SINCE = 4
 
+OWN_KEYS, OWN_SOFTWARE = 21_058, "redbroker"
+"""The first key of RedBroker's own APIs, which is "RB" in ASCII, and the client that uses them."""
 UNKNOWN_NODE = -1
 SOFTWARE_SINCE = 3
 SOFTWARE = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?")  # Kafka's own pattern
 
 
-def key_table() -> list[Any]:
-    """Return the advertised versions of every API."""
-    return [Key(api_key=key, min_version=each.low, max_version=each.high) for key, each in INDEX.items()]
+def key_table(*, own: bool = False) -> list[Any]:
+    """Return the advertised versions of every API of Kafka, and with `own` also of RedBroker."""
+    return [Key(key, each.low, each.high) for key, each in INDEX.items() if own or key < OWN_KEYS]
 
 
 @functools.cache
-def encoded(version: int, levels: Levels) -> bytes:
+def encoded(version: int, levels: Levels, own: bool) -> bytes:
     """Return the encoded response. It is cached for each version and level of features."""
     body: list[Any] = []
-    API.codec(version).encode(Response(api_keys=key_table(), **features(version, levels)), body.append)
+    API.codec(version).encode(Response(api_keys=key_table(own=own), **features(version, levels)), body.append)
     return b"".join(body)
 
 
@@ -100,7 +103,7 @@ async def api_versions(request: Any, ctx: RequestContext) -> bytes:
                 raise KafkaError(ErrorCode.INVALID_REQUEST, "The client software name or version is malformed.")
     check_destination(request.cluster_id, request.node_id, ctx)
     levels = common_levels(worker.features for worker in ctx.engine.workers.live())
-    return encoded(ctx.version, levels)
+    return encoded(ctx.version, levels, request.client_software_name == OWN_SOFTWARE)
 
 
 def check_destination(cluster_id: str | None, node_id: int, ctx: RequestContext) -> None:

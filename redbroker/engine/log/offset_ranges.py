@@ -8,12 +8,16 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import TYPE_CHECKING
 
+from redbroker.engine.scripts import script
+
 if TYPE_CHECKING:
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.storage import Storage
 
 RESENT = "resent"
 """The field in the state of a partition. So it is deleted with the partition."""
+LEASE_MS = 15_000
+"""How long a killed process keeps others from resending the letters of its topic."""
 
 
 class OffsetRanges:
@@ -65,3 +69,8 @@ async def save_resent(storage: Storage, partition: Partition, resent: OffsetRang
     """Store the resent records of a partition. Its log must exist."""
     key = partition.keys.state
     await storage.call(key, "HSET", key, RESENT, str(resent))
+
+
+async def take_resending(storage: Storage, first: Partition, holder: str, lease_ms: int) -> int:
+    """Take the lease to resend the letters of a topic, or with 0 end it. Returns how many ms another holder has it."""
+    return int(await storage.run(script("take_resending"), (first.keys.resending,), (holder, lease_ms)))

@@ -65,9 +65,14 @@ async def test_every_version_lists_all_registered_apis(version: int, body: bytes
     response = decoded(await ask(version, body), version)
     assert response.error_code == 0
     listed = {key.api_key: (key.min_version, key.max_version) for key in response.api_keys}
-    assert listed == {key: api.advertised for key, api in APIS.items()}
-    assert [key.api_key for key in response.api_keys] == sorted(APIS)
+    assert listed == {key: api.advertised for key, api in APIS.items() if key < api_versions.OWN_KEYS}
+    assert [key.api_key for key in response.api_keys] == sorted(key for key in APIS if key < api_versions.OWN_KEYS)
     assert response.throttle_time_ms == 0
+
+
+async def test_only_the_own_command_sees_the_own_apis() -> None:
+    response = decoded(await ask(3, software("redbroker", "1")), 3)
+    assert [key.api_key for key in response.api_keys] == sorted(APIS)
 
 
 @pytest.mark.parametrize(("version", "lowest"), [(3, 1), (4, 0)])
@@ -88,7 +93,7 @@ async def test_features_have_ranges(version: int, lowest: int) -> None:
 async def test_an_unsupported_version_gets_all_supported_ones_in_v0_format(version: int) -> None:
     response = decoded(await ask(version, b"whatever a newer client may send"), 0)
     assert response.error_code == 35
-    assert [key.api_key for key in response.api_keys] == sorted(APIS)
+    assert [key.api_key for key in response.api_keys] == sorted(key for key in APIS if key < api_versions.OWN_KEYS)
 
 
 @pytest.mark.parametrize("name", ["", "-client", "client-", "a client", "client\n", "ünïcode", "a/b"])

@@ -1,4 +1,4 @@
-"""Describes transactions, and ends one that holds up consumers."""
+"""Reports about transactions, and how to end one that holds up consumers."""
 
 from __future__ import annotations
 
@@ -9,14 +9,41 @@ from uuid import UUID
 
 from redbroker.errors import ErrorCode, KafkaError, did_you_mean, raised
 from redbroker.machines.transaction import LATER_STATE, Transaction
-from redbroker.operations.counts import records_between
+from redbroker.reports.topics import records_in_ranges
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.cluster.topic import Topic
+    from redbroker.reports import Question
 
 ATTEMPTS = 5
 PRODUCERS_MAX = 100_000
+
+
+async def rows(engine: Engine, asked: Question) -> list[dict[str, Any]]:
+    """The `row` of each visible transactional id."""
+    names = list(filter(asked.sees_transaction, await engine.transactions.names()))
+    found = await engine.transactions.get_all(names)
+    return [_visible(row(engine, name, each), asked) for name, each in found.items()]
+
+
+async def snapshot(engine: Engine, asked: Question) -> dict[str, Any]:
+    """The `row` of a transactional id, with its `partitions`."""
+    found = await existing(engine, asked.name, asked.sees_transaction)
+    visible = [each for each in await partitions(engine, found) if asked.sees_topic(each["topic"])]
+    return _visible(row(engine, asked.name, found), asked) | {"partitions": visible}
+
+
+async def abortable(engine: Engine, asked: Question) -> dict[str, Any]:
+    """{number, open_s} of a transaction that can be aborted. Raises `KafkaError` for others."""
+    found = await existing(engine, asked.name, asked.sees_transaction)
+    check_abortable(asked.name, found)
+    return {"number": found.number, "open_s": row(engine, asked.name, found)["open_s"]}
+
+
+def _visible(seen: dict[str, Any], asked: Question) -> dict[str, Any]:
+    topics, groups = filter(asked.sees_topic, seen["topics"]), filter(asked.sees_group, seen["groups"])
+    return seen | {"topics": [*topics], "groups": [*groups]}
 
 
 def check_abortable(name: str, found: Transaction) -> None:
@@ -87,7 +114,7 @@ async def partitions(engine: Engine, found: Transaction) -> list[dict[str, Any]]
     bounds = await engine.log.bounds([(topic, number) for topic, number, _ in places])
     rows = []
     for (topic, number, first), bound in zip(places, bounds, strict=True):
-        begin, end = {} if first is None else {number: first}, {number: raised(bound).high_watermark}
-        withheld = sum((await records_between(engine, topic, begin, end)).values())
+        end = raised(bound).high_watermark
+        withheld = sum(await records_in_ranges(engine, topic, [] if first is None else [(number, first, end)]))
         rows.append({"topic": topic.name, "partition": number, "first_offset": first, "withheld": withheld})
     return rows

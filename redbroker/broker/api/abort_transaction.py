@@ -1,0 +1,45 @@
+"""AbortTransaction: Aborts one transaction of a transactional id. Kafka does not have this API.
+
+InitProducerId aborts with the same right. But it would also abort a later transaction, which a person has not seen, and
+the audit log could not say that a person did it. `transaction` is the number in the report
+`transaction.abortable`.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from redbroker.broker.api import api
+from redbroker.broker.authorizer import Right
+from redbroker.broker.request_context import RequestContext
+from redbroker.reports.transactions import finish
+
+API = api(
+    key=21_060,
+    name="AbortTransaction",
+    versions="0",
+    flexible="0+",
+    request_right=Right.WRITE_TRANSACTIONAL_ID,
+    resource_field="transactional_id",
+    request="""
+        transactional_id  str
+        transaction       i64
+    """,
+    response="""
+        throttle_time_ms  i32
+        error_code        i16
+        error_message     str  0+  ?0+ =null
+        aborted           bool
+    """,
+)
+
+
+@API
+async def abort_transaction(request: Any, ctx: RequestContext) -> Any:
+    name = request.transactional_id
+    with ctx.trying("abort transaction", transactional_id=name):
+        aborted = await ctx.engine.transactions.abort(name, request.transaction)
+    if aborted:
+        ctx.changed("abort transaction", transactional_id=name)
+    await finish(ctx.engine, name)
+    return API.Response(aborted=aborted)

@@ -1,0 +1,76 @@
+"""Report: Returns what a command shows of a topic, group or transaction, as JSON. Kafka does not have this API.
+
+* `redbroker/reports/index.py` lists the reports. Another name is UNSUPPORTED_VERSION.
+* A report omits the topics, groups and transactional ids that the client may not describe.
+* The report `principal` is the name of the client itself, and needs no right.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import orjson
+
+from redbroker.broker.api import api
+from redbroker.broker.authorizer import Right
+from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.admin import refresh_topics
+from redbroker.errors import ErrorCode, KafkaError, without_servers
+from redbroker.reports import Question
+from redbroker.reports.index import REPORTS
+
+API = api(
+    key=21_058,
+    name="Report",
+    versions="0",
+    flexible="0+",
+    resource_rights=(
+        Right.DESCRIBE_TOPIC, Right.DESCRIBE_CONFIGS_TOPIC, Right.DESCRIBE_GROUP, Right.DESCRIBE_TRANSACTIONAL_ID,
+    ),
+    request="""
+        report            str
+        name              str
+        ranges            []
+            partition     i32
+            start         i64
+            end           i64
+    """,
+    response="""
+        throttle_time_ms  i32
+        error_code        i16
+        error_message     str  0+  ?0+ =null
+        json              bytes
+    """,
+)  # fmt: skip
+
+RIGHTS = {
+    "topic.configs": Right.DESCRIBE_CONFIGS_TOPIC,
+    "topic": Right.DESCRIBE_TOPIC,
+    "group": Right.DESCRIBE_GROUP,
+    "transaction": Right.DESCRIBE_TRANSACTIONAL_ID,
+    "groups": None,
+    "transactions": None,
+}
+"""The right on `name` for a report, or for all that begin with a word. None: the report has no name."""
+
+
+@API
+async def report(request: Any, ctx: RequestContext) -> Any:
+    if request.report == "principal":
+        return API.Response(json=orjson.dumps(ctx.session.principal))
+    if request.report not in REPORTS:
+        raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the command. fix: update it")
+    if right := RIGHTS.get(request.report) or RIGHTS[request.report.partition(".")[0]]:
+        ctx.require(right, request.name)
+    await refresh_topics(ctx)
+    asked = Question(
+        request.name,
+        [(each.partition, each.start, each.end) for each in request.ranges],
+        sees_topic=partial(ctx.allows, Right.DESCRIBE_TOPIC, quiet=True),
+        sees_group=partial(ctx.allows, Right.DESCRIBE_GROUP, quiet=True),
+        sees_transaction=partial(ctx.allows, Right.DESCRIBE_TRANSACTIONAL_ID, quiet=True),
+        listener=ctx.session.listener,
+        shown=without_servers,
+    )
+    return API.Response(json=orjson.dumps(await REPORTS[request.report](ctx.engine, asked)))

@@ -1,0 +1,79 @@
+"""The options before a command, `redbroker --bootstrap-server HOST:PORT --user NAME …`, and the password."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from redbroker.errors import UsageError
+
+if TYPE_CHECKING:
+    from redbroker.config import Settings
+
+SERVER = "--bootstrap-server"
+PASSWORD_BYTES_MAX = 65_536
+"""A token can be long."""
+
+given: dict[str, Any] = {}
+"""The settings that the options of this command line have set."""
+
+
+def remember(options: Mapping[str, Any]) -> None:
+    """Set `given`. The names of `options` are those of the settings."""
+    given.clear()
+    given.update({name: value for name, value in options.items() if name != "version" and value is not None})
+    _read_once.cache_clear()
+
+
+def with_server_first(words: list[str]) -> list[str]:
+    """Return the command line with --bootstrap-server before the command. Users of Kafka's tools write it after it."""
+    for at, word in enumerate(words):
+        end = at + (1 if "=" in word else 2)
+        if word == "--":
+            break
+        if word.partition("=")[0] == SERVER and end <= len(words):
+            return [*words[at:end], *words[:at], *words[end:]]
+    return words
+
+
+def password_of(settings: Settings) -> str:
+    """The password, or the token. A file is read for each login, a pipe or the terminal only once."""
+    file = settings.kafka_password_file
+    return _read(file) if file is not None and file.is_file() else _read_once(file, settings.kafka_username)
+
+
+@functools.cache
+def _read_once(file: Path | None, user: str | None) -> str:
+    if file is not None:
+        return _read(file)
+    if not sys.stdin.isatty():
+        raise UsageError(
+            "there is no terminal to ask for the password; fix: add --password-file FILE before the command"
+        )
+    import getpass
+
+    try:
+        return getpass.getpass(f"Password of {user}: " if user else "Token: ")
+    except EOFError:
+        raise UsageError("the login needs a password") from None
+
+
+def _read(file: Path) -> str:
+    from redbroker.secret_files import shown
+    from redbroker.text_files import password_in
+
+    name = shown("password_file", file) or "the password file"
+    try:
+        with file.open("rb") as opened:
+            content = opened.read(PASSWORD_BYTES_MAX + 1)
+        password = password_in(content).decode()
+    except OSError as error:  # its message has the name, which can be the password itself
+        raise UsageError(f"{name} cannot be read: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise UsageError(f"{name} is not UTF-8") from None
+    if not password or len(content) > PASSWORD_BYTES_MAX or "\n" in password:
+        raise UsageError(f"{name} must have one line with the password")
+    return password

@@ -1,0 +1,49 @@
+"""Sends dead letters, and stores which were sent: through the Kafka port."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from redbroker.errors import UsageError
+from redbroker.operations.port.connection import checked
+from redbroker.operations.port.producer import PortProducer
+
+if TYPE_CHECKING:
+    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.log.offset_ranges import OffsetRanges
+    from redbroker.operations.port.port import Port
+
+
+class PortSender:
+    """Like `Sender`."""
+
+    def __init__(self, port: Port, topic: Topic, holder: str) -> None:
+        self.cluster, self._topic, self._holder = port, topic, holder
+        self.producer = PortProducer(port)
+
+    async def lease(self, *, release: bool = False) -> int:
+        """Take, renew or end the lease. Returns for how many ms another process has it."""
+        return await self._ask(release=release)
+
+    async def mark(self, letters: Sequence[tuple[int, int]], resent: Sequence[OffsetRanges]) -> None:
+        """Store that letters were sent."""
+        places = [{"partition": partition, "offset": offset} for partition, offset in letters]
+        if places and await self._ask(letters=places):
+            raise UsageError(
+                f"This command was away for too long, and another process resends letters of {self._topic.name} now."
+                f" It may send {len(places)} of them twice."
+            )
+
+    async def record(self, count: int) -> None:
+        """The worker has written the audit log in `mark`."""
+
+    async def send_unique(self, letter: object, unique: bytes) -> str:
+        """Kafka's requests cannot send a job with a unique text."""
+        return "a job with a unique text can only be sent over Redis"
+
+    async def _ask(self, **fields: Any) -> int:
+        response = await self.cluster.connection.ask(
+            "mark_resent", topic=self._topic.name, holder=self._holder, **fields
+        )
+        return int(checked(response).wait_ms)
