@@ -113,8 +113,7 @@ def secret_of(authority: Authority) -> dict[str, str]:
 
 
 def run(pod: Pod, command: str, text: str = "") -> None:
-    """On a busy machine, a new connection with TLS takes longer than the default of storage_retry_ms."""
-    done = pod.run("env", "REDBROKER_STORAGE_RETRY_MS=5000", *command.split(), text=text)
+    done = pod.run(*command.split(), text=text)
     assert done.returncode == 0, done.stderr
 
 

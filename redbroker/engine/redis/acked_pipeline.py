@@ -156,6 +156,11 @@ class AckedPipeline(Pipeline):
 
     # --- sending ---------------------------------------------------------------------------------------------
 
+    @property
+    def _is_starting(self) -> bool:
+        """The first script opens the connection. With TLS and a distant node, that takes longer than its retries."""
+        return self.error is None
+
     def _sender(self, connection: Connection) -> Callable[[Command], None]:
         self._groups, self.replication_id = 0, ""
         connection.submit(ReplicationId(self))

@@ -278,13 +278,18 @@ class Pipeline(Owner):
             if command.done():
                 continue
             key = command.ordered_by
-            if (command.retry_until_s or 0) > now and key not in failed:
+            if (self._is_starting or (command.retry_until_s or 0) > now) and key not in failed:
                 self._set_expiry(command)
                 self._queue.append(command)
                 continue
             self._fail_unreachable(command)
             if key is not None:
                 failed.add(key)
+
+    @property
+    def _is_starting(self) -> bool:
+        """Whether commands wait for the attempt to connect, also after their retries have ended."""
+        return False
 
     def _fail_unreachable(self, command: Command) -> None:
         reason = "connecting" if self.error is None else str(self.error) or "no reply"

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.redis.acked_pipeline import WAIT_SLICE_MS
+from redbroker.engine.redis.pipeline import CHECK_S
 from redbroker.engine.slots import SLOTS, key_slot
 from redbroker.errors import ErrorCode
 from tests.engine.redis.replicated import BINARIES, stopped
@@ -35,6 +37,20 @@ async def test_a_write_returns_the_number_of_replicas_that_have_it(pair: tuple[S
         assert await storage.run_acked(ONCE, keys, [1, b""], replicas=1, timeout_ms=1000) == (1, 1)
         assert await storage.run_acked(ONCE, keys, [2, b""], replicas=0, timeout_ms=1000) == (2, 0)
         assert pair[1].command("HGET", keys[1], "last") == b"2"
+
+
+async def test_the_first_script_waits_for_a_slow_connection(
+    pair: tuple[Server, Server], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with opened(pair[0].url, storage_retry_ms=1) as storage:
+        connect = storage.open_connection
+
+        async def slowly(pipeline: Any) -> Any:
+            await asyncio.sleep(3 * CHECK_S)
+            return await connect(pipeline)
+
+        monkeypatch.setattr(storage, "open_connection", slowly)
+        assert await storage.run_acked(ONCE, keys_of("slow"), [1, b""], replicas=1, timeout_ms=5_000) == (1, 1)
 
 
 async def test_a_replica_that_hangs_is_not_counted_and_each_call_keeps_its_timeout(pair: tuple[Server, Server]) -> None:
