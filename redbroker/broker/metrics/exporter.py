@@ -44,6 +44,8 @@ __all__ = ["Exporter"]
 
 log = logging.getLogger("redbroker.broker.exporter")
 
+MISSING_MS = 86_400_000
+"""For so long, a killed worker counts as missing. The console and `redbroker doctor` remember it for longer."""
 TRANSACTIONS_AT_ONCE = 100
 VOTERS_SHARE = 0.25
 """How much of `metrics_timeout_ms` a voter that does not respond can take."""
@@ -268,7 +270,7 @@ async def read_state(broker: Broker, led: Sequence[tuple[Topic, int]]) -> bytes:
     )  # fmt: skip
     if workers.is_controller():
         text.gauge("redbroker_workers", "Live workers.", len(workers.live()))
-        missing = len(await workers.missing())
+        missing = sum(seen_ms > time.time() * 1_000 - MISSING_MS for seen_ms in (await workers.missing()).values())
         text.gauge("redbroker_workers_missing", "Workers that have ended, but were not stopped.", missing)
         text.gauge("kafka_brokers", "Live workers.", len(workers.live()))
         text.gauge("redbroker_topics", "Topics.", len(engine.topics.all()))
