@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from starlette.routing import Route
 
 from redbroker.broker.audit import Event, line_of_command, line_of_note
-from redbroker.console.audit_events import for_team, groups_of, sentence_of, topics_of, users_of
+from redbroker.console.audit_events import for_operator, for_team, groups_of, sentence_of, topics_of, users_of
 from redbroker.console.context import console_of, visitor_of
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
@@ -115,7 +115,9 @@ async def audit(request: Request) -> Response:
         if line.fields.get("event") == DROPPED:  # its time is after the events that it counts
             dropped += [line] * (line.time_ms >= first_ms)
         elif first_ms <= line.time_ms <= last_ms and asked["event"] in ("", line.fields.get("event")):
-            seen = line.fields if sees_all else for_team(line.fields, allows)  # first: filters must not show the rest
+            seen = (for_operator if sees_all else for_team)(
+                line.fields, allows
+            )  # before filters, which would show more
             if seen and all(asked[name] in names(seen) for name, names in NAMES.items() if asked[name]):
                 selected.append(line._replace(fields=seen))
     listing = Listing(request, ROWS_MAX)

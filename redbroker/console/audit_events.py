@@ -11,8 +11,9 @@ from redbroker.broker.audit import Event
 from redbroker.broker.session import ANONYMOUS
 from redbroker.console.access import Right
 from redbroker.engine.cluster.stored_audit import VALUE_CHARACTERS_MAX
+from redbroker.security.acls import CLUSTER_NAME
 
-__all__ = ["Sentence", "for_team", "groups_of", "sentence_of", "topics_of", "users_of"]
+__all__ = ["Sentence", "for_operator", "for_team", "groups_of", "sentence_of", "topics_of", "users_of"]
 
 Fields = Mapping[str, str]
 
@@ -23,6 +24,7 @@ RIGHTS = {
     "application": Right.DESCRIBE_GROUP, "transactional_id": Right.DESCRIBE_TRANSACTIONAL_ID,
 }  # fmt: skip
 CONFIG_RIGHTS = {"topic": Right.DESCRIBE_CONFIGS_TOPIC, "group": Right.DESCRIBE_CONFIGS_GROUP}
+CONFIGS = ("set", "unset")
 LISTS = ("offsets", "before", "partitions", "topics", "to")
 """The fields that can name several topics: `orders:0=5 returns:0=7`, or `orders, returns`."""
 FOR_TEAMS = {
@@ -114,6 +116,19 @@ def users_of(fields: Fields) -> set[str]:
     return {principal, principal.removeprefix("User:"), author, author.partition("@")[0], fields.get("user", "")} - {""}
 
 
+def for_operator(fields: Fields, allows: Callable[[Right, str], bool]) -> dict[str, str] | None:
+    """Return an event as a visitor with Describe on the cluster may see it. Quotas and configs need DescribeConfigs."""
+    right, name = Right.DESCRIBE_CONFIGS_CLUSTER, CLUSTER_NAME
+    if "quota" in fields:
+        return dict(fields) if allows(right, name) else None
+    right, name = next(
+        ((each, fields[field]) for field, each in CONFIG_RIGHTS.items() if field in fields), (right, name)
+    )
+    if fields.keys().isdisjoint(CONFIGS) or allows(right, name):
+        return dict(fields)
+    return {field: value for field, value in fields.items() if field not in CONFIGS}
+
+
 def for_team(fields: Fields, allows: Callable[[Right, str], bool]) -> dict[str, str] | None:
     """Return an event as a visitor without Describe on the cluster may see it, or None if it is hidden."""
     if fields.get("event") != Event.CHANGED:
@@ -127,7 +142,7 @@ def for_team(fields: Fields, allows: Callable[[Right, str], bool]) -> dict[str, 
         if words := [word for topic, word in listed if not topic or allows(Right.DESCRIBE_TOPIC, topic)]:
             seen[field] = " ".join(words)
     if any(field in fields and allows(right, fields[field]) for field, right in CONFIG_RIGHTS.items()):
-        seen |= {field: fields[field] for field in ("set", "unset") if field in fields}
+        seen |= {field: fields[field] for field in CONFIGS if field in fields}
     if "error" in fields:
         seen["error"] = ""
     return seen if subjects or topics_of(seen) else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from redbroker.console.access import Right
-from redbroker.console.audit_events import for_team, sentence_of, topics_of
+from redbroker.console.audit_events import for_operator, for_team, sentence_of, topics_of
 
 BOB = {"event": "changed", "principal": "User:bob", "host": "10.0.0.8", "listener": "public"}
 SHOWN = {"event": "changed", "principal": "User:bob"}
@@ -67,3 +67,16 @@ def test_an_event_is_a_sentence(fields: dict[str, str], words: str) -> None:
 
 def test_a_number_of_partitions_is_no_topic() -> None:
     assert topics_of({"topic": "a", "partitions": "3", "offsets": "7:0=1", "resource": "Group:g"}) == {"a", "7"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "right"),
+    [
+        ({"change": "set quota to 77", "quota": "producer_byte_rate"}, Right.DESCRIBE_CONFIGS_CLUSTER),
+        ({"change": "change configs", "set": "num.partitions=77"}, Right.DESCRIBE_CONFIGS_CLUSTER),
+        ({"change": "change configs", "topic": "orders", "set": "retention.ms=77"}, Right.DESCRIBE_CONFIGS_TOPIC),
+    ],
+)
+def test_quotas_and_configs_need_their_own_right(fields: dict[str, str], right: Right) -> None:
+    assert for_operator(fields, lambda asked, _: asked is right) == fields
+    assert "77" not in str(for_operator(fields, lambda asked, _: asked is not right))
