@@ -144,6 +144,25 @@ def test_an_emptied_voter_is_removed_and_added_again(quorum: Quorum) -> None:
     wait_until(lambda: command("cluster", "status", "--storage", quorum.url).code == 0)
 
 
+def test_a_voter_that_has_lost_an_election_with_a_higher_term_takes_part_again(quorum: Quorum) -> None:
+    """As after a pause, or if two candidates start at once. It rejects the leader, whom the others still accept."""
+
+    def report() -> QuorumReport:
+        return asyncio.run(overview.overview(quorum.settings)).report
+
+    wait_until(lambda: report().leader, what="a voter leads")
+    before = report()
+    number, address = next(each for each in before.state.voters.items() if each[0] != before.leader)
+    vote = ("VOTE", before.state.cluster_id, number, before.term + 50, f"{number}:lost", 0)
+    [(granted, *_)] = asyncio.run(ask(read_address(address), Access(), vote))
+    assert granted
+    wait_until(
+        lambda: [each.entry.term >= before.term + 50 for each in report().voters.values()] == [True] * 3,
+        what="all voters store the state of a new leader",
+    )
+    wait_until(lambda: command("cluster", "status", "--storage", quorum.url).code == 0)
+
+
 def test_a_voter_is_not_removed_if_too_few_remain(quorum: Quorum) -> None:
     down, other = quorum.voters[:2]
     down.kill()

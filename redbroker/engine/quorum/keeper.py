@@ -101,12 +101,12 @@ class Keeper:
             )  # fmt: skip
 
     async def _lead(self, reign: Reign) -> None:
-        """Lead until the reign ends."""
+        """Lead until the reign ends, or a voter has promised a higher term: only a new election brings it back."""
         shards = [ShardKeeper(reign, index, self._access, self._late_s) for index in range(len(reign.state.shards))]
         tasks = [asyncio.create_task(shard.run()) for shard in shards]
         seen_s = time.monotonic()
         try:
-            while await reign.renew():
+            while await reign.renew() and reign.promised == reign.term:
                 await asyncio.sleep(HEARTBEAT_S)
                 if any(shard.sees_servers for shard in shards):
                     seen_s = time.monotonic()
@@ -116,6 +116,7 @@ class Keeper:
                     await asyncio.sleep(BLIND_PAUSE_S)
                     return
         finally:
+            self._term = reign.promised
             await stop(*tasks)
             await reign.resign()
             log.info("The term %d has ended", reign.term)

@@ -71,6 +71,8 @@ class Reign:
         self._voters, self.name, self._leadership = voters, name, leadership
         self._changing = asyncio.Lock()
         self.ended = False
+        self.promised = leadership.term
+        """The highest term that a voter has promised. If it is not `term`, that voter stores nothing of this reign."""
 
     @property
     def term(self) -> int:
@@ -132,7 +134,7 @@ class Reign:
                 missing.discard(voter)
                 leadership.accept_store(voter, entry.version)
             elif reply:
-                rejected = True
+                rejected, self.promised = True, max(self.promised, reply[1])
 
         def accepted() -> bool:
             return 2 * len(missing) < len(self.state.voters)
