@@ -234,6 +234,8 @@ def a_sentinel() -> Iterator[Sentinels]:
             # It promotes no replica whose last INFO is older than five seconds, and tries again after nine. Usually it
             # sends INFO every ten seconds, and once more before the promotion. A busy replica replies too late to that.
             sentinel.command("SENTINEL", "DEBUG", "info-period", "500")
+            # If it has not run for two seconds, it usually distrusts its clock, and promotes no replica for 30.
+            sentinel.command("SENTINEL", "DEBUG", "tilt-trigger", "600000", "tilt-period", "1")
             yield Sentinels(master, replica, sentinel)
 
 

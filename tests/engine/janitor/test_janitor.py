@@ -105,8 +105,9 @@ async def test_log_memory_returns_the_memory_of_each_partition(valkey: Any) -> N
 
 
 async def test_a_master_that_hangs_does_not_stop_the_compaction_of_other_partitions() -> None:
+    """It needs less than one timeout. A round also skips a master that is slow for a moment; the next one does not."""
     with a_cluster(3, 0, "--cluster-node-timeout", "60000") as cluster:
-        settings = Settings(storage_url=cluster.url, storage_timeout_ms=1_000, compaction_dirty_bytes_min=0,
+        settings = Settings(storage_url=cluster.url, storage_timeout_ms=20_000, compaction_dirty_bytes_min=0,
                             compaction_check_ms=3_600_000)  # fmt: skip
         async with Engine.open(settings) as engine:
             topic = await engine.topics.create("compacted", 24, {"cleanup.policy": "compact"})
@@ -119,8 +120,9 @@ async def test_a_master_that_hangs_does_not_stop_the_compaction_of_other_partiti
             assert 0 < len(served) < 24
             silent.stop()
             try:
-                async with asyncio.timeout(8):
-                    await engine.janitor.compact()
+                async with asyncio.timeout(19):
+                    while any([await entries(engine, topic, number) == 200 for number in served]):
+                        await engine.janitor.compact()
                 assert all([await entries(engine, topic, number) < 200 for number in served])
             finally:
                 silent.cont()

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from redbroker.client.app.app import RedBroker
+from redbroker.client.app.queues import runner
 from redbroker.client.app.queues.job import Job, TryAgain
 from redbroker.client.app.queues.job_results import JobError
 from redbroker.client.app.queues.levels import PRIORITIES
@@ -495,24 +496,25 @@ async def test_the_sender_receives_the_result_or_the_error() -> None:
 # --- priorities --------------------------------------------------------------------------------------------------
 
 
-async def test_jobs_with_a_high_priority_come_first() -> None:
+async def test_jobs_with_a_high_priority_come_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "AHEAD_MAX", 0)  # else, the speed of the machine decides how many jobs a turn has
     app, seen, free = RedBroker(), list[str](), asyncio.Event()
     emails = app.queue("emails", value=str, partitions=1, priorities=True)
 
     @emails.worker(concurrency=1)
     async def send(priority: str) -> None:
-        await free.wait()
         seen.append(priority)
-        await asyncio.sleep(0.001)
+        await free.wait()
 
     async with app.test() as t:
+        await emails.send("first", priority="low")
+        await until(lambda: seen)
         for priority in reversed(PRIORITIES):
-            await asyncio.gather(*(emails.send(priority, priority=priority) for _ in range(100)))
+            await asyncio.gather(*(emails.send(priority, priority=priority) for _ in range(20)))
         free.set()
         await t.settle()
-    assert seen[0] == "low"  # it ran before the others were sent
-    assert set(seen[1:50]) == {"high"}
-    assert [seen.count(priority) for priority in PRIORITIES] == [100] * 3
+    assert [seen[1:22].count(priority) for priority in PRIORITIES] == [16, 4, 1]
+    assert [seen.count(priority) for priority in PRIORITIES] == [20] * 3
 
 
 async def test_a_queue_without_priorities_rejects_them() -> None:
