@@ -8,7 +8,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lowest check bench faults containers clients format docs dashboards clean
+.PHONY: help demo test lowest check check-types check-rest bench faults containers clients format docs dashboards clean
 
 help:            ## show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -35,9 +35,14 @@ lowest: .venv/.lowest ## run a part of the tests with the lowest version of each
 	@.venv/lowest/bin/python -m pytest -n 4 --dist worksteal $(or $(ARGS),$(LOWEST))
 
 check: .venv/.check  ## check style, format, types and imports; with npm, also the examples with pyright
+	@$(MAKE) --no-print-directory -j 2 check-types check-rest
+
+check-types:
+	@$(PY) -m mypy
+
+check-rest:
 	@$(PY) -m ruff check .
 	@$(PY) -m ruff format --check .
-	@$(PY) -m mypy
 	@$(PY) -m tests.support.pyright
 	@.venv/bin/lint-imports
 
