@@ -36,13 +36,14 @@ if (
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
-    """Import the tests without garbage collection, and exclude their objects from later ones. This saves CPU time."""
+    """Import the tests without garbage collection, exclude their objects from later ones, and make those rare."""
     gc.disable()
     try:
         return (yield)
     finally:
         gc.enable()
         gc.freeze()
+        gc.set_threshold(20_000)
 
 
 class ByFile(LoadFileScheduling):
@@ -114,9 +115,9 @@ def redis7(redis7_server: Server) -> Server:
     return redis7_server
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def cluster_nodes() -> Iterator[Cluster]:
-    """The session's cluster; tests take `cluster`."""
+    """The module's cluster; tests take `cluster`. Ten idle seconds cost as much processor time as a new one."""
     with a_cluster() as cluster:
         yield cluster
 

@@ -46,10 +46,11 @@ def two_workers(storage_url: str, **settings: str) -> Iterator[Cluster]:
         yield Cluster(storage_url, (one.wait_ready(), two.wait_ready()))
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     """Two workers with their own Valkey. They create unknown topics with four partitions.
 
+    Each module has its own: idle workers in every process would need more processor time than new ones.
     KAFKA_PORTS=9092 replaces them with Apache Kafka, to check the tests themselves. Then there is no storage.
     """
     if ports := os.environ.get("KAFKA_PORTS"):

@@ -30,7 +30,7 @@ SETTLE_S = 60.0
 
 
 class Load:
-    """Produces about 200 numbered records a second to all partitions, until it is stopped."""
+    """Produces about 120 numbered records a second to all partitions, until it is stopped."""
 
     def __init__(self, cluster: Cluster, topic: str) -> None:
         self.sent = 0
@@ -42,8 +42,8 @@ class Load:
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._stopping.wait(0.01):
-            for _ in range(2):
+        while not self._stopping.wait(0.1):  # each turn is a request to each worker, and a commit of each member
+            for _ in range(2 * PARTITIONS):
                 self._producer.produce(
                     self._topic, b"%d" % self.sent, partition=self.sent % PARTITIONS, on_delivery=self._count_error
                 )
