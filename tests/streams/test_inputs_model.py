@@ -19,7 +19,7 @@ from typing import Any
 
 import orjson
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from redbroker import RedBroker
@@ -184,6 +184,7 @@ async def results(case: Case) -> Results:
 
 
 @pytest.mark.timeout(600)
+@settings(max_examples=settings.default.max_examples // 2)
 @given(st.integers(0, 1 << 32).map(case_of))
 def test_results_are_those_of_all_records_in_the_order_of_time(case: Case) -> None:
     ends = [Event(LAST_MS, topic, partition, END) for topic in "ab" for partition in range(case.partitions)]

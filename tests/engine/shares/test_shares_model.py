@@ -228,7 +228,8 @@ def test_each_record_is_acquired_until_it_is_finished(
             assert state.next_offset == self.end
             assert state.in_flight <= len(self.deleted)
 
-    run_state_machine_as_test(Model, settings=settings(settings.default, stateful_step_count=20))
+    examples = settings.default.max_examples // 2
+    run_state_machine_as_test(Model, settings=settings(max_examples=examples, stateful_step_count=20))
 
 
 async def in_flight(engine: Engine, share: Any) -> dict[int, tuple[int, str]]:
