@@ -21,7 +21,7 @@ IMAGES = Path(__file__).parent / "images"
 SHOP_S = 75
 PAGES = {
     "overview": "/",
-    "messages": "/topics/orders?q=Chiara",
+    "messages": "/topics/orders?by=field&field=customer&q=Chiara",
     "group": "/group?name=shipping",
     "dead-letters": "/dead-letters/orders.dlq",
     "audit": "/audit",
