@@ -50,7 +50,7 @@ def picture_of_a_user(browser: Any, environment: dict[str, str]) -> None:
             assert worker.stdout is not None
             address = re.findall(r"http (127[\d.:]+)", worker.stdout.readline())[0]
             tab = browser.new_page(
-                viewport={"width": 1180, "height": 700}, device_scale_factor=1.25,
+                viewport={"width": 1180, "height": 680}, device_scale_factor=1.25,
                 http_credentials={"username": "operator", "password": password},
             )  # fmt: skip
             tab.goto(f"http://{address}/access/user?name=team-a")
