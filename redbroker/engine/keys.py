@@ -171,7 +171,7 @@ Cluster: rb:{meta}:…
     missing        hash     <advertised host>:<port> -> the last heartbeat of a worker that was removed for it.
                             It stays until the worker returns, is replaced, or is forgotten
     absent         hash     an address in `nodes` -> when its worker was stopped; 0 if it was new, replaced or
-                            forgotten. See lua/lib/replaces.lua
+                            forgotten; "<ms> <address>" of the missing one that it has replaced. lua/lib/replaces.lua
     tier           hash     url      the bucket of tiered topics
                             tokens   "<ms> <token> …": time of the last change, and the newest tokens of the owner of
                                      the bucket (engine/tier/owner.py), the newest one first

@@ -38,18 +38,20 @@ if not id then
 end
 
 local before = redis.call('HGET', workers, id)
-local place = (redis.call('HDEL', missing, address) == 1 or before) and address
-if not place then
-  local absent_ms, others, newest_ms = redis.call('HGET', absent, address), redis.call('HGETALL', missing), 0
+if redis.call('HDEL', missing, address) == 1 or before then
+  redis.call('HDEL', absent, address)
+else
+  local absent_ms, others = redis.call('HGET', absent, address), redis.call('HGETALL', missing)
+  local place, newest_ms = nil, 0
   for i = 1, #others, 2 do
     local seen_ms = tonumber(others[i + 1])
     if seen_ms > newest_ms and replaces(absent_ms, seen_ms) then place, newest_ms = others[i], seen_ms end
   end
-end
-if place then
-  redis.call('HDEL', missing, place)
-  if redis.call('HEXISTS', nodes, place) == 1 then redis.call('HSET', absent, place, '0') end
-  redis.call('HDEL', absent, address)
+  if place then
+    redis.call('HDEL', missing, place)
+    if redis.call('HEXISTS', nodes, place) == 1 then redis.call('HSET', absent, place, '0') end
+    redis.call('HSET', absent, address, string.format('%.0f %s', newest_ms, place))
+  end
 end
 
 local replaced = ''

@@ -17,13 +17,24 @@
 local function address_of(worker) return string.format('%s:%.0f', worker.host, worker.port) end
 
 local function is_replaced(seen_ms)
+  local mistaken -- has taken the place of an earlier one, because this one had not timed out yet
   for _, stored in ipairs(redis.call('HVALS', workers)) do
     local is_known, other = pcall(cjson.decode, stored) -- an unknown form must not stop all heartbeats
     local is_later = is_known and type(other) == 'table' and (tonumber(other.started_ms) or 0) > seen_ms
-    if is_later and replaces(redis.call('HGET', absent, address_of(other)), seen_ms) then
-      return redis.call('HDEL', absent, address_of(other))
+    local entry = is_later and redis.call('HGET', absent, address_of(other))
+    if replaces(entry, seen_ms) then return redis.call('HDEL', absent, address_of(other)) end
+    local earlier_ms, earlier = string.match(entry or '', '^(%d+) (.+)$')
+    if earlier and tonumber(earlier_ms) < seen_ms then
+      mistaken = {address = address_of(other), earlier = earlier, earlier_ms = earlier_ms}
     end
   end
+  if mistaken then
+    redis.call('HDEL', absent, mistaken.address)
+    if redis.call('HLEN', missing) < nodes_max then
+      redis.call('HSET', missing, mistaken.earlier, mistaken.earlier_ms)
+    end
+  end
+  return mistaken
 end
 
 allow_when_full(workers)

@@ -146,7 +146,7 @@ STORIES = {
     "the same before its timeout": ("stop 3, later, kill 2, start 3, notice", []),
     "the address of a replaced one is used again": ("kill 2, start 4, notice, kill 3, notice, start 2", []),
     "one replaces only one": ("kill 2, kill 3, start 4, notice", [3]),
-    "also in two steps": ("kill 2, notice, kill 3, start 4, notice", [3]),
+    "the one that was killed last is replaced": ("kill 2, notice, kill 3, start 4, notice", [2]),
     "one that was added before replaces none": ("start 4, later, kill 2, notice", [2]),
     "a restart of another replaces none": ("kill 2, notice, stop 3, later, start 3", [2]),
     "neither does one that began just before": ("stop 3, kill 2, start 3, notice", [2]),
@@ -167,7 +167,9 @@ def pass_time(valkey: Any, ms: int) -> None:
           local all = redis.call('HGETALL', key)
           for i = 1, #all, 2 do redis.call('HSET', key, all[i], change(all[i + 1])) end
         end
-        local function older(time) return string.format('%.0f', math.max(0, time - ARGV[1])) end
+        local function older(text)
+          return (text:gsub('^%d+', function(time) return string.format('%.0f', math.max(0, time - ARGV[1])) end))
+        end
         each(KEYS[1], older)
         each(KEYS[2], older)
         each(KEYS[3], function(stored) return (stored:gsub('("started_ms":)(%d+)', function(name, time)
