@@ -30,7 +30,8 @@ from tests.support.servers import free_port, valkey_binary, wait_until
 
 ROOT = Path(__file__).parents[2]
 MANUAL = (ROOT / "docs" / "kubernetes.md").read_text()
-WITH_VOTERS, WITH_OWN_REDIS = re.findall(r"^```yaml\n(.*?)^```", MANUAL, re.M | re.S)
+WITH_VOTERS, PRODUCTION, WITH_OWN_REDIS, SERVICE = re.findall(r"^```yaml\n(.*?)^```", MANUAL, re.M | re.S)
+SERVICE_WITHOUT_LOGINS = SERVICE.replace("voters-secure", "voters")
 needs_kustomize = pytest.mark.skipif(KUSTOMIZE is None, reason=NO_KUSTOMIZE)
 
 

@@ -14,17 +14,21 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from deploy.kubernetes.single_files import build, package
+from deploy.kubernetes.single_files import build
 from examples.clients import QUIET, create_topic, leaders
 from tests.support import keda
 from tests.support.certificates import Authority
 from tests.support.kubernetes import (
     MANUAL,
+    PRODUCTION,
     ROOT,
+    SERVICE,
+    SERVICE_WITHOUT_LOGINS,
     WITH_OWN_REDIS,
     WITH_VOTERS,
     Namespace,
@@ -75,13 +79,30 @@ def exchange(options: dict[str, Any], topic: str, *others: bytes) -> None:
         assert {message.value() for message in consumer.consume(1 + len(others), 20)} == {b"hello", *others}
 
 
+def bill(namespace: Namespace, options: dict[str, Any]) -> None:
+    """Start the service, and let it handle an order of a Kafka client."""
+    pod = namespace.pods["billing-0"]
+    pod.start()
+    pod.wait("readinessProbe")
+    producer = Producer(options, logger=QUIET)
+    producer.produce("orders", b'{"cents": 500}')
+    assert producer.flush(20) == 0
+
+    def metrics() -> str:
+        with urllib.request.urlopen(f"http://127.0.0.1:{pod.ports[8080]}/metrics", timeout=10) as reply:
+            return str(reply.read().decode())
+
+    wait_until(lambda: "billed_cents_total 500.0" in metrics(), what="the service handles the order")
+    assert pod.stop() == 0
+
+
 def test_workers_on_copies_and_voters_serve_clients_and_apps(tmp_path: Path) -> None:
     """With the Services of other files in the namespace. The comment of kubernetes-quorum.yaml has the same result."""
     comment = (ROOT / "deploy" / "kubernetes-quorum.yaml").read_text()
     changed = re.search(r"set env statefulset/redbroker (\w+)- \\\n# +(\w+)=(\S+)", comment)
     assert changed
     removed, name, url = changed.groups()
-    resources = package("voters")
+    resources = build(WITH_VOTERS) + build(SERVICE_WITHOUT_LOGINS)
     expected = variables_of(read("kubernetes.yaml")) | {name: url}
     del expected[removed]
     assert variables_of(resources) == expected
@@ -98,6 +119,7 @@ def test_workers_on_copies_and_voters_serve_clients_and_apps(tmp_path: Path) -> 
         assert "no risk found" in report
         assert "fix: CONFIG SET" not in report
         exchange({"bootstrap.servers": address}, "greetings", b"hello, world")
+        bill(namespace, {"bootstrap.servers": address})
         assert [pod.stop() for pod in workers] == [0, 0]
 
 
@@ -127,7 +149,7 @@ def create_admin(worker: Pod, authority: Authority) -> dict[str, str]:
 
 
 def test_secure_workers_on_another_redis_serve_clients_inside_and_outside(tmp_path: Path) -> None:
-    """The second example of the manual."""
+    """The manual's example for your own Redis."""
     authority, of_redis, tls_port = Authority(tmp_path), Authority(tmp_path, "redis-ca"), free_port()
     passwords = {"redis-password": "redis-secret", "metrics-token": "a" * 48}
     stored = {"redbroker-tls": secret_of(authority), "redbroker": passwords | {"redis-ca.crt": of_redis.ca.read_text()}}
@@ -160,7 +182,7 @@ def test_secure_workers_on_another_redis_serve_clients_inside_and_outside(tmp_pa
 
 
 def test_secure_voters_with_a_bucket_prometheus_keda_and_fewer_workers(tmp_path: Path) -> None:
-    """The first example of the manual. The copies are Redis servers, because the Valkey of tests has no TLS."""
+    """The manual's example for production. The copies are Redis servers, because the Valkey of tests has no TLS."""
     authority, of_storage = Authority(tmp_path), Authority(tmp_path, "storage-ca")
     password = 'a "b\\c $d `e`'
     stored = {
@@ -170,7 +192,7 @@ def test_secure_voters_with_a_bucket_prometheus_keda_and_fewer_workers(tmp_path:
         "redbroker-bucket": {"REDBROKER_TIER_URL": f"file://{tmp_path}"},
         "keda-billing": {"username": "keda-billing", "password": "keda-secret", "ca.crt": authority.ca.read_text()},
     }
-    resources = build(WITH_VOTERS)
+    resources = build(PRODUCTION) + build(SERVICE)
     namespace = Namespace(tmp_path / "pods", resources, stored, server=redis_binary())
     with closing(namespace):
         first, last = start_with_voters(namespace, tls=True)
@@ -186,7 +208,7 @@ def test_secure_voters_with_a_bucket_prometheus_keda_and_fewer_workers(tmp_path:
             errors = []
             for number in range(30):
                 producer.produce(
-                    "orders", b"x", partition=number % 3, on_delivery=lambda error, _: errors.append(error)
+                    "orders", b'{"cents": 0}', partition=number % 3, on_delivery=lambda error, _: errors.append(error)
                 )
             producer.flush(30)
             assert errors == [None] * 30
@@ -208,10 +230,26 @@ def test_secure_voters_with_a_bucket_prometheus_keda_and_fewer_workers(tmp_path:
         wait_until(lambda: lag() == 47, what="the other worker returns the lag")
         wait_until(lambda: "\nredbroker_workers 1" in scrape(resources, namespace, first), what="one worker is left")
         assert "\nredbroker_workers_missing 0" in scrape(resources, namespace, first)
+        bill(namespace, options)
+        use_forwarded_ports(first, authority)
         assert first.stop() == 0
     table = MANUAL[MANUAL.index("| secret |") : MANUAL.index("Then create the first user")]
     certified = [re.sub(r"-\d", "-[0-2]", name) for name in re.findall(r"`(\S+)`", table.replace("NAMESPACE", "shop"))]
-    assert not [name for name in namespace.names if not any(fnmatch(name, each) for each in certified)]
+    assert not [name for name in {*namespace.names, "localhost"} if not any(fnmatch(name, each) for each in certified)]
+
+
+def use_forwarded_ports(worker: Pod, authority: Authority) -> None:
+    """The admin creates a topic in the console, and finds it with the command line."""
+    url, context = f"https://localhost:{worker.ports[9644]}", ssl.create_default_context(cafile=authority.ca)
+    with httpx.Client(verify=context, auth=("admin", "admin-secret"), timeout=60, trust_env=False) as browser:
+        reply = browser.post(f"{url}/topics", data={"name": "invoices"}, headers={"Origin": url})
+    assert reply.status_code == 303, reply.text
+    password = authority.ca.with_name("admin.password")
+    password.write_text("admin-secret")
+    command = [sys.executable, "-m", "redbroker", "--bootstrap-server", f"localhost:{worker.ports[9092]}"]
+    command += ["--user", "admin", "--ca-file", str(authority.ca), "--password-file", str(password), "topic", "list"]
+    done = subprocess.run(command, env={}, capture_output=True, text=True, timeout=60)
+    assert "invoices" in done.stdout, done.stderr
 
 
 def keda_of(namespace: Namespace) -> Callable[[], int | str]:

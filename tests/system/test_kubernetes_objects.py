@@ -14,7 +14,17 @@ import yaml
 from deploy.kubernetes.single_files import build, files, package
 from redbroker import __version__
 from tests.interface.deployment import unchangeable
-from tests.support.kubernetes import ROOT, WITH_OWN_REDIS, WITH_VOTERS, needs_kustomize, one, read
+from tests.support.kubernetes import (
+    PRODUCTION,
+    ROOT,
+    SERVICE,
+    SERVICE_WITHOUT_LOGINS,
+    WITH_OWN_REDIS,
+    WITH_VOTERS,
+    needs_kustomize,
+    one,
+    read,
+)
 
 pytestmark = needs_kustomize
 SCHEMAS = ROOT / ".venv" / "kubernetes" / "schemas"
@@ -23,7 +33,8 @@ SCHEMAS = ROOT / ".venv" / "kubernetes" / "schemas"
 @functools.cache
 def everything() -> list[Any]:
     """Each different object of the manual's examples, of the other folders, and of the single files."""
-    found = build(WITH_VOTERS) + build(WITH_OWN_REDIS) + package("service")
+    examples = WITH_VOTERS, PRODUCTION, WITH_OWN_REDIS, SERVICE, SERVICE_WITHOUT_LOGINS
+    found = [each for example in examples for each in build(example)] + package("service")
     found += package("voters", "monitoring", "network-policy", "autoscaling")
     found += package("voters-secure", "monitoring-secure", "network-policy", "outside")
     found += read(*(f"kubernetes{end}.yaml" for end in ("", "-secure", "-quorum", "-outside")))
@@ -95,7 +106,8 @@ def test_each_combination_can_replace_the_files_of_earlier_versions() -> None:
     """tests/interface/deployment.txt has their fields."""
     lines = (ROOT / "tests" / "interface" / "deployment.txt").read_text().splitlines()
     earlier = {line.partition(" ")[2] for line in lines if line.startswith("kubernetes")}
-    found = {line for each in everything() for line in unchangeable(each)}
+    own_volumes = [each for each in build(PRODUCTION) if "volumeClaimTemplates" in each.get("spec", {})]
+    found = {line for each in everything() if each not in own_volumes for line in unchangeable(each)}
     assert found <= earlier
     assert sum("volumeClaimTemplates [" in line for line in found) == 2
 
@@ -117,12 +129,63 @@ def test_copies_have_the_same_options_as_in_compose() -> None:
 
 
 def test_the_autoscaler_alone_decides_the_number_of_workers() -> None:
-    resources = build(WITH_VOTERS)
+    resources = build(PRODUCTION)
     target = one(resources, "HorizontalPodAutoscaler", "redbroker")["spec"]["scaleTargetRef"]
     assert "replicas" not in one(resources, target["kind"], target["name"])["spec"]
+
+
+@pytest.mark.parametrize(
+    ("folders", "fix"),
+    [
+        ("workers-secure autoscaling outside", "remove-autoscaling"),
+        ("workers outside", "use-workers-secure-or-voters-secure"),
+        ("voters outside", "use-workers-secure-or-voters-secure"),
+        ("voters monitoring-secure", "use-workers-secure-or-voters-secure"),
+        ("workers-secure monitoring", "use-monitoring-secure"),
+        ("voters-secure monitoring", "use-monitoring-secure"),
+    ],
+)
+def test_kustomize_rejects_options_that_would_not_work(folders: str, fix: str) -> None:
+    with pytest.raises(ValueError, match=fix):
+        package(*folders.split())
+
+
+def test_the_objects_that_reject_options_are_not_applied() -> None:
     assert not [each for each in everything() if each["kind"] == "ConfigMap"]
-    with pytest.raises(ValueError, match="outside-needs-a-fixed-number-of-workers"):
-        package("workers-secure", "autoscaling", "outside")
+
+
+def test_the_example_for_production_changes_all_workloads_and_loses_nothing() -> None:
+    resources = build(PRODUCTION)
+    pods = {each["metadata"]["name"]: each["spec"]["template"]
+            for each in resources if "template" in each.get("spec", {})}  # fmt: skip
+    assert pods.keys() == {"redbroker", "valkey", "voter", "cluster-init"}
+    for pod in pods.values():
+        assert pod["spec"]["tolerations"] and pod["spec"]["imagePullSecrets"]
+        assert pod["spec"]["containers"][0]["image"].startswith("registry.example.com/")
+    for name in ("redbroker", "valkey", "voter"):
+        spread = {each["topologyKey"]: each for each in pods[name]["spec"]["topologySpreadConstraints"]}
+        assert spread.keys() == {"kubernetes.io/hostname", "topology.kubernetes.io/zone"}
+        for each in spread.values():
+            own = {key: pods[name]["metadata"]["labels"][key] for key in each.get("matchLabelKeys", ())}
+            selector = {"matchLabels": each["labelSelector"]["matchLabels"] | own}
+            assert [other for other, pod in pods.items() if selects(selector, pod["metadata"]["labels"])] == [name]
+    for name, size in (("valkey", "50Gi"), ("voter", "1Gi")):
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}}
+        claims = one(resources, "StatefulSet", name)["spec"]["volumeClaimTemplates"]
+        assert claims == [{"metadata": {"name": "data"}, "spec": spec | {"storageClassName": "ssd"}}]
+    unpatched = package("voters-secure", "monitoring-secure")
+    for name in ("redbroker", "redbroker-apps"):
+        monitor = one(resources, "PodMonitor", name)
+        [endpoint] = one(unpatched, "PodMonitor", name)["spec"]["podMetricsEndpoints"]
+        assert monitor["spec"]["podMetricsEndpoints"] == [endpoint | {"interval": "30s"}]
+        assert monitor["metadata"]["labels"] == {"release": "kube-prometheus-stack"}
+
+
+def test_keda_does_not_log_in_to_workers_without_logins() -> None:
+    resources = build(SERVICE_WITHOUT_LOGINS)
+    [trigger] = one(resources, "ScaledObject", "billing")["spec"]["triggers"]
+    assert not {"tls", "sasl", "authenticationRef"} & {*trigger, *trigger["metadata"]}
+    assert {each["kind"] for each in resources} == {"Deployment", "ScaledObject"}
 
 
 def selects(selector: Any, labels: dict[str, str]) -> bool:
@@ -133,7 +196,7 @@ def selects(selector: Any, labels: dict[str, str]) -> bool:
 
 
 def test_policies_allow_the_connections_of_the_manual_and_no_others() -> None:
-    resources = build(WITH_VOTERS) + read("kubernetes/service/deployment.yaml")
+    resources = build(PRODUCTION) + build(SERVICE)
     pods = {each["metadata"]["name"]: each["spec"]["template"]["metadata"]["labels"]
             for each in resources if "template" in each.get("spec", {})}  # fmt: skip
     pods |= {"own redis": {"app": "valkey"}}
@@ -164,7 +227,7 @@ def test_policies_allow_the_connections_of_the_manual_and_no_others() -> None:
 
 
 def test_prometheus_gets_all_alerts_and_the_jobs_that_they_name() -> None:
-    resources = build(WITH_VOTERS) + read("kubernetes/service/deployment.yaml")
+    resources = build(PRODUCTION) + build(SERVICE)
     rules = (ROOT / "grafana" / "alerts.yml").read_text()
     assert one(resources, "PrometheusRule", "redbroker")["spec"] == yaml.safe_load(rules)
     for job, kind, name in (("redbroker", "StatefulSet", "redbroker"), ("redbroker-apps", "Deployment", "billing")):

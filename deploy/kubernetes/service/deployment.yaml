@@ -16,7 +16,8 @@ spec:
           image: shop:1.0
           command: [python, -m, examples.observed_service]
           env:
-            # The same REDBROKER_STORAGE_… as the workers have, with their secrets.
+            # Your own Redis: the same REDBROKER_STORAGE_… as the workers have, with their secrets. With the voters of
+            # this package, add the folder voters or voters-secure as a component instead.
             - {name: REDBROKER_STORAGE_URL, value: "redis://valkey:6379"}
             - {name: REDBROKER_APP_HTTP, value: "0.0.0.0:8080"}
           ports: [{name: http, containerPort: 8080}]

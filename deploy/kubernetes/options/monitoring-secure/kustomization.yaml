@@ -1,7 +1,7 @@
 # options/monitoring for workers-secure and voters-secure: Prometheus uses TLS and sends the token.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
-components: [../monitoring]
+components: [marks, ../monitoring]
 patches:
   - target: {kind: PodMonitor, name: redbroker}
     patch: |

@@ -23,3 +23,10 @@ spec:
       relabelings:
         - {targetLabel: job, replacement: redbroker-apps}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+---
+# See ../logins/marks.yaml.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: monitoring-has-no-tls--use-monitoring-secure
+  annotations: {config.kubernetes.io/local-config: "true"}
