@@ -80,7 +80,7 @@ def test_a_call_imports_only_what_it_needs(valkey: Server, line: str, code: int,
     ("line", "instead"),
     [
         ("topic --list --bootstrap-server 127.0.0.1:1", "of --list, use list"),
-        ("topic list --user alice", "of --user, use the same option before the command"),
+        ("topic list --user alice", "of --user, use no flag; or for a login, the same option before the command"),
         ("group reset-offsets billing", "of reset-offsets, use seek"),
         ("topic rm orders", "of rm, use delete"),
         ("consume orders -C -e", "of -C, use no flag"),

@@ -44,7 +44,9 @@ from redbroker.operations.wording import counted
 from redbroker.security.acls import (
     AclBinding,
     AclFilter,
+    Operation,
     PatternType,
+    Permission,
 )
 
 if TYPE_CHECKING:
@@ -94,6 +96,7 @@ def add(
     """Allow a user something, for example: redbroker acl add alice --consumer --topic orders --group billing."""
     resources = resources_of(topic, group, transactional_id, cluster)
     acls = wanted_acls(user, producer, consumer, operation, resources, host, deny)
+    "".join(map(str, acls)).encode()  # raises for bytes that are not UTF-8
     for resource in resources:
         warn(check_resource(*resource))
 
@@ -103,6 +106,9 @@ def add(
             check_one_name(name, "acl add")
         if not dry_run:
             await security.add_acls(acls)
+        for each in [] if deny else await security.acls():
+            if each.permission is Permission.DENY and any(overrides(each, acl) for acl in acls):
+                print(f"note: this ACL still wins: {printable(str(each))}; fix: acl remove … --deny", file=sys.stderr)
         return known
 
     name = user_name(user)
@@ -196,6 +202,15 @@ def remove(
 
 USUAL_FLAGS = {"GROUP": "--consumer", "TRANSACTIONAL_ID": "--producer"}
 """What allows the usual operations on a type of resource that the other flag does not use."""
+
+
+def overrides(denying: AclBinding, acl: AclBinding) -> bool:
+    """Return True if an ACL that denies applies to the user, name and operation of another one."""
+    return (
+        AclFilter(acl.resource_type, PatternType.MATCH, acl.name).matches(denying)
+        and denying.principal in (acl.principal, "User:*")
+        and (Operation.ALL in (denying.operation, acl.operation) or denying.operation is acl.operation)
+    )
 
 
 def is_doubtful(name: str) -> bool:

@@ -66,7 +66,7 @@ async def measure(
     with progress("append", total=records) as advance:
         for start in range(0, records, chunk):
             count = min(chunk, records - start)
-            await send(producer, topic, [(at % topic.partitions, record) for at in range(count)])
+            await send(producer, topic, [(at % topic.partitions, record) for at in range(count)], [])
             advance(count)
     rows = [_rate("append, batched", records, record_bytes, time.perf_counter() - began, output)]
 

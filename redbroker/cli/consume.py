@@ -19,6 +19,7 @@ from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import Format, FormatOption, StorageOption, with_cluster
 from redbroker.errors import UsageError
 from redbroker.logs import json_for
+from redbroker.operations.clusters import is_port
 from redbroker.operations.lookups import find_topic
 from redbroker.operations.positions import Position, resolve
 from redbroker.operations.wording import counted
@@ -118,6 +119,8 @@ def command(
         from redbroker.operations.reader import RETRY_S, Reader, log_ends
 
         topic = await find_topic(cluster, name)
+        if is_port(cluster):
+            await cluster.topics.require_readable(name)
         starts = await resolve(cluster, topic, position, partition or range(topic.partitions))
         ends = None if follow else await resolve(cluster, topic, last, starts, until=True)
         reader = Reader(cluster, topic, starts, ends)

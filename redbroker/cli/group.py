@@ -22,7 +22,7 @@ from redbroker.cli.shared import (
     in_storage,
     with_cluster,
 )
-from redbroker.errors import UsageError
+from redbroker.errors import UsageError, did_you_mean
 from redbroker.logs import printable
 from redbroker.operations.names import check_plain
 from redbroker.operations.positions import Position
@@ -118,7 +118,10 @@ def seek(
         partitions, left_out = await groups.selected(cluster, name, topic)
         if left_out:
             print(f"retry topics are not moved: {', '.join(left_out)}", file=sys.stderr)
-        return await groups.plan_seek(cluster, name, position, partitions)
+        rows = await groups.plan_seek(cluster, name, position, partitions)
+        if name not in (known := [each.name for each in await cluster.groups.list()]):
+            print(f"note: this creates the group {printable(name)}{did_you_mean(name, known)}", file=sys.stderr)
+        return rows
 
     rows = with_cluster(settings, plan)
     if all(row["from"] is None for row in rows):  # a new group

@@ -16,7 +16,7 @@ PASTED = re.compile(f"^{DASH}|(?:^|=)[\u2018-\u201f\u00ab]|[\u00a0\u2007\u200b\u
 INSTEAD = {
     **dict.fromkeys(
         ("--user", "--password-file", "--mechanism", "--ca-file", "--cert-file", "--key-file"),
-        "the same option before the command: redbroker --user NAME topic list",
+        "no flag; or for a login, the same option before the command",
     ),
     "--command-config": "--user, --password-file and --ca-file before the command, or a file in REDBROKER_CONFIG",
     "--topic": "the topic without a flag",
@@ -24,6 +24,10 @@ INSTEAD = {
     "--allow-principal": "the user without a flag",
     "--replication-factor": "no flag: each replica of Redis has a copy",
     "--from-beginning": "no flag: it begins at the start",
+    "--to-earliest": "--to start",
+    "--to-latest": "--to end",
+    "--shift-by": "--by",
+    "--members": "no flag: it shows them",
     "--max-messages": "--count",
     "--property": "--key-separator, or to read: --keys and --headers",
     "--add-config": "--set, of the command `topic config` or `config`",

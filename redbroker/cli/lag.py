@@ -7,6 +7,7 @@ and `lag_s` are null if a partition or the group cannot be read; `error` then ha
 from __future__ import annotations
 
 import re
+import sys
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -53,8 +54,11 @@ def command(
             await watch(lambda: lag_rows(cluster, groups or []), render, every_s, output)
         return await lag_rows(cluster, groups or [])
 
-    rows = with_cluster(cluster_settings(storage), work)
+    settings = cluster_settings(storage)
+    rows = with_cluster(settings, work)
     print_page(output, rows, render)
+    if not rows and settings.bootstrap_server is not None:
+        print("note: this shows only the groups that your user may describe", file=sys.stderr)
     if limit and any(row[limit[0]] is not None and row[limit[0]] > limit[1] for row in rows):
         raise typer.Exit(TOO_FAR)
     if any(row["error"] for row in rows):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-import sys
+import signal
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     from redbroker.config import Settings
 
 SERVER = "--bootstrap-server"
+TERMINAL = "/dev/tty"
+"""Standard input can have the records."""
 PASSWORD_BYTES_MAX = 65_536
 """A token can be long."""
 
@@ -49,22 +51,27 @@ def password_of(settings: Settings) -> str:
 def _read_once(file: Path | None, user: str | None) -> str:
     if file is not None:
         return _read(file)
-    if not sys.stdin.isatty():
-        raise UsageError(
-            "there is no terminal to ask for the password; fix: add --password-file FILE before the command"
-        )
     import getpass
 
+    interrupt = signal.signal(signal.SIGINT, signal.default_int_handler)  # the event loop does not run meanwhile
     try:
-        return getpass.getpass(f"Password of {user}: " if user else "Token: ")
-    except EOFError:
-        raise UsageError("the login needs a password") from None
+        with open(TERMINAL, "rb"):
+            return getpass.getpass(f"Password of {user}: " if user else "Token: ")
+    except OSError:
+        fix = "add --password-file FILE before the command"
+        raise UsageError(f"there is no terminal to ask for the password; fix: {fix}") from None
+    except (EOFError, UnicodeDecodeError):
+        raise UsageError("the login needs a password, in UTF-8") from None
+    finally:
+        signal.signal(signal.SIGINT, interrupt)
 
 
 def _read(file: Path) -> str:
     from redbroker.secret_files import shown
     from redbroker.text_files import password_in
 
+    if str(file) == "-":
+        raise UsageError("--password-file takes a file; fix: for standard input, write /dev/stdin")
     name = shown("password_file", file) or "the password file"
     try:
         with file.open("rb") as opened:

@@ -6,6 +6,7 @@ large batches.
 
 from __future__ import annotations
 
+import asyncio
 import re
 import sys
 import time
@@ -21,7 +22,7 @@ from redbroker.cli.completion import topic_names
 from redbroker.cli.output import print_json, progress
 from redbroker.cli.running import cluster_settings, connection_for, port_for, run
 from redbroker.cli.shared import Format, FormatOption, StorageOption, pairs
-from redbroker.errors import KafkaError, UsageError
+from redbroker.errors import ErrorCode, KafkaError, UsageError
 from redbroker.operations.moments import moment_text
 from redbroker.operations.wording import age, counted
 
@@ -97,6 +98,8 @@ def command(
 
     lines = Lines(key=separator, json=json, headers=headers, partition=partition, null=marker)
     settings = cluster_settings(storage)
+    if settings.bootstrap_server and not file and str(settings.kafka_password_file) in ("/dev/stdin", "/dev/fd/0"):
+        raise UsageError("standard input cannot have both the password and the records; fix: add --file FILE")
 
     async def work() -> int:
         async with producer_for(settings, acks, codec) as (topics, producer):
@@ -136,28 +139,30 @@ async def pump(source: int, lines: Lines, name: str, topics: AnyTopics, producer
 
     count, line, warned = 0, 1, ""
     records: list[tuple[int | None, Record]] = []
+    deliveries: list[Any] = []  # of the first of these records
     topic = await topics.find(name)
     record_bytes_max = topic.max_message_bytes if topic else int(topics.default("max.message.bytes"))
     line_bytes_max = max(READ_BYTES, record_bytes_max * (ESCAPED_MAX if lines.json else 1))
     try:
         async for portion in portions(source, line_bytes_max, advance):
-            records = list(lines.records(portion))
+            records, deliveries = list(lines.records(portion)), []
             topic = topic or await create(name, topics)  # not before a first good line: the input can be a wrong file
             if not warned and (warned := expiry(topic, records)):
                 print(f"warning: {warned}", file=sys.stderr)
-            count += await send(producer, topic, records)
+            await send(producer, topic, records, deliveries)
+            count += len(records)
             line = lines.next
         lines.end()
         topic = topic or await create(name, topics)
     except (UsageError, KafkaError) as error:
         with suppress(KafkaError):
             await producer.flush()
-        stored, failed = (each.get(name, 0) for each in producer.counts())
-        again = stored - count
-        if 0 < again < len(records) and not failed:  # one record was not accepted: those before it are stored
-            line = records[again][1].offset
-            again = sum(record.offset == line for _, record in records[:again])
-        error.add_note(progress_note(stored, line, again))
+        stored = [is_stored(each) for each in deliveries]
+        first = [*stored, False].index(False)
+        line = records[first][1].offset if first < len(records) else line
+        again = sum(done for done, (_, record) in zip(stored, records, strict=False) if record.offset >= line)
+        unsure = isinstance(error, KafkaError) and (error.may_be_done or error.code is ErrorCode.NETWORK_EXCEPTION)
+        error.add_note(progress_note(producer.counts()[0].get(name, 0), line, again, unsure=unsure and not all(stored)))
         raise
     return count
 
@@ -183,23 +188,34 @@ def expiry(topic: Topic, records: list[tuple[int | None, Record]]) -> str:
     )
 
 
-def progress_note(stored: int, line: int, again: int) -> str:
+def is_stored(delivery: Any) -> bool:
+    """Whether the producer knows that a record is stored."""
+    try:
+        delivery.result()
+    except (KafkaError, asyncio.InvalidStateError):
+        return False
+    return True
+
+
+def progress_note(stored: int, line: int, again: int, *, unsure: bool) -> str:
     """What an error adds: how many records are stored, and how to continue at a line."""
     if not stored:
-        return "Nothing was stored."
+        return "Some records may be stored: look before you repeat this." if unsure else "Nothing was stored."
     twice = f" This stores {counted(again, 'record')} twice." if again else ""
-    return f"{counted(stored, 'record')} stored. To continue with line {line}: tail -n +{line} FILE.{twice}"
+    more = " Some later records may be stored, too." if unsure else ""
+    return f"{counted(stored, 'record')} stored. To continue with line {line}: tail -n +{line} FILE.{twice}{more}"
 
 
-async def send(producer: AnyProducer, topic: Topic, records: list[tuple[int | None, Record]]) -> int:
-    """Send records and wait until they are stored. Sends nothing if a partition does not exist."""
+async def send(
+    producer: AnyProducer, topic: Topic, records: list[tuple[int | None, Record]], deliveries: list[Any]
+) -> None:
+    """Send records, fill `deliveries`, and wait until they are stored. Sends nothing if a partition does not exist."""
     from redbroker.client.errors import BufferFullError
     from redbroker.wire.records import NO_TIMESTAMP
 
     for partition in {partition for partition, _ in records if partition is not None}:
         if not 0 <= partition < topic.partitions:
             raise UsageError(topic.partition_error(partition))
-    deliveries = []
     for at, (_, timestamp, key, value, headers) in records:
         time_ms = None if timestamp == NO_TIMESTAMP else timestamp
         while True:
@@ -214,4 +230,3 @@ async def send(producer: AnyProducer, topic: Topic, records: list[tuple[int | No
     await producer.flush()
     for delivery in deliveries:
         delivery.result()
-    return len(deliveries)

@@ -25,6 +25,7 @@ from redbroker.engine.shares.dead_letters import MESSAGES
 from redbroker.errors import ErrorCode, KafkaError, UsageError
 from redbroker.operations.clusters import is_port
 from redbroker.operations.dead_letters import Letter, Span, cause_kind, letters, resent_of, span_of
+from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
     from redbroker.client.connection import Connection
@@ -118,6 +119,10 @@ async def resend(
             else:
                 outcome.next = dict(ends)
             await finish()
+        except KafkaError as error:
+            twice = f" It may send up to {len(portion)} twice." if portion else ""
+            error.add_note(f"{counted(outcome.sent.total(), 'letter')} resent. To continue, repeat this.{twice}")
+            raise
         finally:
             if count := outcome.sent.total():
                 await _uninterrupted(sender.record(count))
@@ -226,4 +231,5 @@ async def _alone(sender: Sender | PortSender, topic: Topic) -> AsyncIterator[Non
         yield
     finally:
         renewal.cancel()
-        await sender.lease(release=True)
+        with suppress(KafkaError):  # it ends by itself
+            await sender.lease(release=True)

@@ -156,7 +156,7 @@ def _visible(found: GroupLag, asked: Question) -> GroupLag:
 async def lag(engine: Engine, asked: Question) -> list[dict[str, Any]] | None:
     """The rows of one group."""
     [found] = await engine.lags.read([asked.name])
-    return _shown(rows_of(asked.name, _visible(raised(found), asked)), asked) or None
+    return _shown(_visible_rows(asked.name, raised(found), asked), asked) or None
 
 
 async def all_lags(engine: Engine, asked: Question) -> list[dict[str, Any]]:
@@ -167,8 +167,15 @@ async def all_lags(engine: Engine, asked: Question) -> list[dict[str, Any]]:
         if isinstance(found, KafkaError):
             rows.append(no_lag(name, states[name]) | {"lag": None, "lag_s": None, "error": str(found)})
         else:
-            rows += rows_of(name, _visible(found, asked))
+            rows += _visible_rows(name, found, asked)
     return _shown(rows, asked)
+
+
+def _visible_rows(name: str, found: GroupLag, asked: Question) -> list[dict[str, Any]]:
+    """If all topics of a group are hidden, its lag is unknown, not 0."""
+    seen = _visible(found, asked)
+    unknown = {"lag": None, "lag_s": None, "error": "it reads only topics that you may not describe"}
+    return [row | unknown if found.partitions and not seen.partitions else row for row in rows_of(name, seen)]
 
 
 def _shown(rows: Iterable[dict[str, Any]], asked: Question) -> list[dict[str, Any]]:

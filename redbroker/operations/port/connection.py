@@ -23,21 +23,24 @@ from redbroker.wire.primitives import MalformedMessage
 if TYPE_CHECKING:
     from redbroker.broker.authorizer import Right
 
-CONNECT_S = 5.0
-RESPONSE_S = 35.0
+RESPONSE_S = 20.0
 """The limit for a response. A worker that cannot reach Redis responds earlier."""
 RETRY_S = 30.0
-"""For so long, a request is repeated after a lost connection."""
+"""For so long, a request is repeated. So after a worker that hangs, another one still gets it."""
 RENEW_AT = 0.8
 """After this part of the time of a login, the next request uses a new connection."""
+OF_TOPICS = {
+    ErrorCode.UNKNOWN_TOPIC_ID: "The topic {} was deleted meanwhile. If it exists again, repeat the command.",
+    ErrorCode.NOT_LEADER_OR_FOLLOWER: "The worker cannot reach Redis for {}, or it stops.",
+}
 BROKEN = (OSError, EOFError, MalformedMessage, IndexError)
 
 
 class PortConnection:
     """`password` is called for each login, because a token may have been replaced."""
 
-    def __init__(self, target: Target, password: Callable[[], str]) -> None:
-        self.target, self._password = target, password
+    def __init__(self, target: Target, password: Callable[[], str], connect_s: float) -> None:
+        self.target, self._password, self._connect_s = target, password, connect_s
         self._addresses = list(target.addresses)  # the one in use is the first
         self._channel: Channel | None = None
         self._valid_until_s = math.inf
@@ -62,7 +65,7 @@ class PortConnection:
     async def _connect(self, address: Address) -> None:
         target = self.target
         password = self._password() if target.mechanism else ""
-        async with timeout(CONNECT_S):
+        async with timeout(self._connect_s):
             self._channel = Channel(*await asyncio.open_connection(*address, ssl=target.tls))
             await self._channel.greet(__version__)
         async with timeout(RESPONSE_S):
@@ -84,7 +87,8 @@ class PortConnection:
             reason = "nothing listens there" if isinstance(error, ConnectionRefusedError) else error
             return f"cannot be reached: {reason}; fix: check the address"
         if self._channel is None:
-            return f"has no TLS; fix: if you trust the network, write {'sasl_' * login}plaintext:// before the address"
+            fix = f"if you trust the network, write {'sasl_' * login}plaintext:// before the address"
+            return f"is no Kafka port, or it has no TLS; fix: {fix}"
         if self._channel.greeted and not login:
             return "needs a login; fix: add --user NAME before the command"
         if tls:
@@ -153,9 +157,11 @@ class PortConnection:
 
     async def error(self, result: Any, right: Right, name: str) -> KafkaError | None:
         """The error of a result. If the client lacks the `right` on `name`, it says so: some APIs have no message."""
-        if result.error_code != right.error_code:
-            return error_of(result)
-        return await self.refusal(right, name)
+        if result.error_code == right.error_code:
+            return await self.refusal(right, name)
+        if result.error_code in OF_TOPICS and not getattr(result, "error_message", None):
+            return KafkaError(ErrorCode(result.error_code), OF_TOPICS[result.error_code].format(name))
+        return error_of(result)
 
     async def refusal(self, right: Right, name: str) -> KafkaError:
         """The error of a worker for a missing right."""

@@ -38,8 +38,7 @@ class PortGroups:
         """Set the offsets of a group without members. If the user may not read one of the topics, none is moved."""
         topics = {at.topic: self._topics.all()[at.topic] for at in offsets}
         for each in topics:
-            if not self._topics.is_readable(each):
-                raise await self._connection.refusal(Right.READ_TOPIC, each)
+            await self._topics.require_readable(each)
         field = "start_offset" if share else "committed_offset"
         wanted: builtins.list[dict[str, Any]] = [
             {"topic_name": each.name} if share else {"name": each.name, "topic_id": each.id} for each in topics.values()

@@ -10,7 +10,7 @@ from redbroker.engine.log.log import Bounds, Read, ReadResult
 from redbroker.engine.log.partitions import StoredBatch
 from redbroker.engine.log.reading import AbortedTransaction
 from redbroker.errors import ErrorCode, KafkaError
-from redbroker.operations.port.connection import checked, error_of
+from redbroker.operations.port.connection import checked
 from redbroker.wire.records import read_headers
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class PortLog:
         name = wanted[0][0].name
         partitions = [{"partition_index": number, "offset": offset} for _, number, offset in wanted]
         topics = [{"name": name, "partitions": partitions}]
-        [found] = (await self._connection.ask("delete_records", topics=topics, timeout_ms=30_000)).topics
+        [found] = (await self._connection.ask("delete_records", topics=topics, timeout_ms=10_000)).topics
         results = {each.partition_index: each for each in found.partitions}
         return [
             await self._connection.error(results[number], Right.DELETE_TOPIC, name) or results[number].low_watermark
@@ -76,10 +76,11 @@ class PortLog:
         results: list[ReadResult | KafkaError] = []
         for read in reads:
             each = found.get(read.partition)
-            if each is not None and each.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
-                return [await self._connection.refusal(Right.READ_TOPIC, read.topic.name)] * len(reads)
-            results.append(NOTHING if each is None else error_of(each) or _result(each))
+            results.append(NOTHING if each is None else await self._error(each, read) or _result(each))
         return results
+
+    async def _error(self, result: Any, read: Read) -> KafkaError | None:
+        return await self._connection.error(result, Right.READ_TOPIC, read.topic.name)
 
     async def wait(self, reads: Sequence[tuple[Read, ReadResult]], missing_bytes: int, timeout_s: float) -> None:
         """Wait until there are new records, or for some seconds."""

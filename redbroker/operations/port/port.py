@@ -30,7 +30,7 @@ class Port:
     @asynccontextmanager
     async def open(cls, settings: Settings, password: Callable[[], str]) -> AsyncIterator[Port]:
         """Connect, log in, and read the topics."""
-        connection = PortConnection(Target.of(settings), password)
+        connection = PortConnection(Target.of(settings), password, settings.storage_timeout_ms / 1_000)
         try:
             await connection.open()
             port = cls(settings, connection)

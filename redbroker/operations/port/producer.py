@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 import time
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from redbroker.backoff import Backoff
@@ -14,6 +16,7 @@ from redbroker.broker.authorizer import Right
 from redbroker.engine.log.compression import AutoCompression, compressed_batch
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.port.connection import RETRY_S, checked, is_lost
+from redbroker.security.quotas import PRODUCER_BYTES
 from redbroker.wire.partitioner import partition_of
 from redbroker.wire.record_set import join_records
 from redbroker.wire.records import HEADER_BYTES, Record, build_batch
@@ -22,7 +25,11 @@ from redbroker.wire.validation import too_large
 if TYPE_CHECKING:
     from redbroker.operations.port.port import Port
 
+log = logging.getLogger(__name__)
+
 BATCH_BYTES = 256 << 10
+QUOTA_WAIT_S = 600.0
+"""Enough for a whole batch at 1 kB/s."""
 RECORD_BYTES = 20
 """About so many bytes has a record in a batch, besides its data."""
 SEQUENCES = 1 << 31
@@ -33,16 +40,20 @@ Waiting = tuple[Record, asyncio.Future[None]]
 
 
 class PortProducer:
-    """Like the SDK's producer, but it sends only in `flush`, one batch after another."""
+    """Like the SDK's producer, but it sends only in `flush`, one batch after another.
 
-    def __init__(self, port: Port, *, acks: str = "all", codec: str = "auto") -> None:
-        self._port, self._acks, self._codec = port, -1 if acks == "all" else 1, codec
+    If a topic rejects a record, the later ones of its partition fail, too. With `skips`, they are stored.
+    """
+
+    def __init__(self, port: Port, *, acks: str = "all", codec: str = "auto", skips: bool = False) -> None:
+        self._port, self._acks, self._codec, self._skips = port, -1 if acks == "all" else 1, codec, skips
         self._waiting = defaultdict[tuple[str, int], list[Waiting]](list)
         self._compression = defaultdict[tuple[str, int], AutoCompression](AutoCompression)
         self._sequences = Counter[tuple[str, int]]()
         self._producer: Any = None
         self._spread = random.randrange(1 << 16)  # it selects the partition of records without a key
         self._spread_bytes = 0
+        self._warned = False
         self._stored, self._failed = Counter[str](), Counter[str]()
         self._flushing = asyncio.Lock()
 
@@ -66,6 +77,8 @@ class PortProducer:
         count, limit = known.partitions, known.max_message_bytes
         if 2 * _size(record) + HEADER_BYTES > limit and (nbytes := len(build_batch([record]))) > limit:
             raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, too_large("A record", nbytes, limit, topic))
+        if known.compacted and key is None:
+            raise KafkaError(ErrorCode.INVALID_RECORD, f"{topic} is compacted, so its records need a key.")
         if partition is None and key is not None:
             partition = partition_of(bytes(key), count)
         elif partition is None:
@@ -91,33 +104,46 @@ class PortProducer:
             self._spread += 1
             outage: KafkaError | None = None
             for place, entries in waiting.items():
-                for batch in _batches(entries):
-                    if outage is None:
-                        outage = await self._deliver(place, batch)
-                    else:
-                        self._end(place, batch, outage)
+                error = await self._deliver(place, _batches(entries), outage)
+                outage = error if error and error.retriable else None
 
     async def ready(self) -> None:
         """Make room for more records."""
         await self.flush()
 
-    async def _deliver(self, place: tuple[str, int], batch: list[Waiting]) -> KafkaError | None:
-        """Store a batch, or those of its records that the topic accepts. Returns an error that may not last."""
-        records = [record for record, _ in batch]
-        try:
-            await Backoff(0.05, 1.0).retry(lambda: self._append(place, records), _may_pass, within_s=RETRY_S)
-        except KafkaError as error:
-            if error.code not in REJECTED or len(batch) == 1:
-                self._end(place, batch, error)
-                if error.retriable:
+    async def _deliver(
+        self, place: tuple[str, int], batches: deque[list[Waiting]], error: KafkaError | None
+    ) -> KafkaError | None:
+        """Store the batches of a partition. After an `error`, all others fail with it. Returns this error."""
+        while batches and error is None:
+            batch = batches.popleft()
+            try:
+                await self._store(place, [record for record, _ in batch])
+            except KafkaError as failure:
+                if failure.code in REJECTED and len(batch) > 1:  # find the record
+                    batches.extendleft((batch[len(batch) // 2 :], batch[: len(batch) // 2]))
+                    continue
+                if failure.retriable:
                     self._producer = None  # the batch may be stored, so its sequence cannot be used again
-                return error if error.retriable else None
-            first, second = batch[: len(batch) // 2], batch[len(batch) // 2 :]
-            if outage := await self._deliver(place, first):
-                self._end(place, second, outage)
-            return outage or await self._deliver(place, second)
-        self._end(place, batch, None)
-        return None
+                self._end(place, batch, failure)
+                error = None if self._skips and failure.code in REJECTED else failure
+            else:
+                self._end(place, batch, None)
+        for batch in batches:
+            self._end(place, batch, error)
+        return error
+
+    async def _store(self, place: tuple[str, int], records: list[Record]) -> None:
+        """Append a batch, with retries. A small quota only slows it down."""
+        append = partial(Backoff(0.05, 1.0).retry, partial(self._append, place, records), _may_pass, within_s=RETRY_S)
+
+        def is_paused(error: KafkaError) -> bool:
+            if _is_quota(error) and not self._warned:
+                log.warning("The quota for produced bytes is used up, so this command waits for it.")
+                self._warned = True
+            return _is_quota(error)
+
+        await Backoff(0.25, 2.0).retry(append, is_paused, within_s=QUOTA_WAIT_S)
 
     def _end(self, place: tuple[str, int], batch: list[Waiting], error: KafkaError | None) -> None:
         (self._failed if error else self._stored)[place[0]] += len(batch)
@@ -154,7 +180,12 @@ class PortProducer:
 
 def _may_pass(error: KafkaError) -> bool:
     """Whether to send a batch again. After a lost connection, `ask` has done so."""
-    return error.retriable and not is_lost(error) and error.code is not ErrorCode.UNKNOWN_TOPIC_ID
+    return error.retriable and not (is_lost(error) or _is_quota(error) or error.code is ErrorCode.UNKNOWN_TOPIC_ID)
+
+
+def _is_quota(error: KafkaError) -> bool:
+    """Kafka has no error code for it: see `overdrawn` in `broker/quotas.py`."""
+    return error.code is ErrorCode.KAFKA_STORAGE_ERROR and PRODUCER_BYTES in error.message
 
 
 def _size(record: Record) -> int:
@@ -162,8 +193,8 @@ def _size(record: Record) -> int:
     return RECORD_BYTES + len(record.key or b"") + len(record.value or b"") + headers
 
 
-def _batches(entries: list[Waiting]) -> list[list[Waiting]]:
-    batches: list[list[Waiting]] = []
+def _batches(entries: list[Waiting]) -> deque[list[Waiting]]:
+    batches = deque[list[Waiting]]()
     room = 0
     for entry in entries:
         if (nbytes := _size(entry[0])) > room:

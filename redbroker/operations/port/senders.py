@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from redbroker.backoff import Backoff
 from redbroker.errors import UsageError
 from redbroker.operations.port.connection import checked
 from redbroker.operations.port.producer import PortProducer
@@ -20,7 +21,7 @@ class PortSender:
 
     def __init__(self, port: Port, topic: Topic, holder: str) -> None:
         self.cluster, self._topic, self._holder = port, topic, holder
-        self.producer = PortProducer(port)
+        self.producer = PortProducer(port, skips=True)
 
     async def lease(self, *, release: bool = False) -> int:
         """Take, renew or end the lease. Returns for how many ms another process has it."""
@@ -43,7 +44,9 @@ class PortSender:
         return "a job with a unique text can only be sent over Redis"
 
     async def _ask(self, **fields: Any) -> int:
-        response = await self.cluster.connection.ask(
-            "mark_resent", topic=self._topic.name, holder=self._holder, **fields
-        )
-        return int(checked(response).wait_ms)
+        async def ask() -> Any:
+            connection = self.cluster.connection
+            return checked(await connection.ask("mark_resent", topic=self._topic.name, holder=self._holder, **fields))
+
+        response = await Backoff(0.1, 1.0).retry(ask, within_s=self.cluster.settings.storage_timeout_ms / 1_000)
+        return int(response.wait_ms)

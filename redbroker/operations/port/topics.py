@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -15,6 +17,9 @@ from redbroker.operations.port.connection import checked
 if TYPE_CHECKING:
     from redbroker.operations.port.connection import PortConnection
 
+log = logging.getLogger(__name__)
+
+THROTTLED_MAX = 10
 UNKNOWN_CONFIGS = topic_defaults({}, {}) | {"retention.ms": "-1", "max.message.bytes": str(32 << 20)}
 """For topics whose configs are not read, or hidden. They limit nothing, so the worker decides."""
 TOPIC, SET, DELETE = 2, 0, 1  # in IncrementalAlterConfigs
@@ -48,6 +53,11 @@ class PortTopics:
     def is_readable(self, name: str) -> bool:
         """Whether the user may read the records of a topic."""
         return self.allows(Right.READ_TOPIC, name)
+
+    async def require_readable(self, name: str) -> None:
+        """Raise if the user may not read a topic. Otherwise, an empty one would hide this."""
+        if not self.is_readable(name):
+            raise await self._connection.refusal(Right.READ_TOPIC, name)
 
     async def reload(self) -> None:
         """Read all topics."""
@@ -92,14 +102,25 @@ class PortTopics:
             "name": name, "num_partitions": min(partitions or -1, 2**31 - 1), "replication_factor": -1,
             "configs": [{"name": key, "value": value} for key, value in parsed.items()],
         }  # fmt: skip
-        [result] = (
-            await self._connection.ask_once("create_topics", topics=[topic], validate_only=validate_only)
-        ).topics
-        count = checked(result).num_partitions
+        result = await self._change("create_topics", "topics", topics=[topic], validate_only=validate_only)
+        count = result.num_partitions
         if count < 0:  # as in Kafka, only those who may see configs get the number
             found = None if validate_only or partitions else await self._visible(name)
             count = found.partitions if found else partitions or 0
         return Topic(name, result.topic_id, count, parsed)
+
+    async def _change(self, api: str, results: str, /, **fields: Any) -> Any:
+        """Return the one result of a request. Above the quota for topic changes, pause and repeat it."""
+        for _ in range(THROTTLED_MAX):
+            response = await self._connection.ask_once(api, **fields)
+            [result] = getattr(response, results)
+            if result.error_code != ErrorCode.THROTTLING_QUOTA_EXCEEDED:
+                break
+            log.warning(
+                "The quota for topic changes is used up: waiting for %.0f s.", response.throttle_time_ms / 1_000
+            )
+            await asyncio.sleep(response.throttle_time_ms / 1_000)
+        return checked(result)
 
     async def _visible(self, name: str) -> Topic | None:
         await self.reload()
@@ -122,14 +143,12 @@ class PortTopics:
 
     async def delete(self, name: str) -> None:
         """Delete a topic with its records."""
-        [result] = (await self._connection.ask_once("delete_topics", topics=[{"name": name}])).responses
-        checked(result)
+        await self._change("delete_topics", "responses", topics=[{"name": name}])
 
     async def grow(self, name: str, to: int, *, validate_only: bool = False) -> Topic:
         """Add partitions."""
         topic, wanted = await self._existing(name), {"name": name, "count": min(to, 2**31 - 1), "assignments": None}
-        response = await self._connection.ask_once("create_partitions", topics=[wanted], validate_only=validate_only)
-        checked(response.results[0])
+        await self._change("create_partitions", "results", topics=[wanted], validate_only=validate_only)
         return replace(topic, partitions=to)
 
     async def configure(

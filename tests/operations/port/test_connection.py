@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
+import signal
 from typing import Any
 
 import pytest
 
+from redbroker.broker.quotas import overdrawn
 from redbroker.config import Settings
 from redbroker.errors import ErrorCode, KafkaError
-from redbroker.operations.port import channel, login
+from redbroker.operations.port import channel, connection, login
 from redbroker.operations.port.port import Port
 from redbroker.operations.port.producer import PortProducer
 from tests.support.command import command
@@ -62,7 +64,8 @@ WRONG = {
 
 
 @pytest.mark.parametrize("options", WRONG)
-def test_a_wrong_login_names_the_fix(teams: Teams, options: str) -> None:
+def test_a_wrong_login_names_the_fix(teams: Teams, options: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("redbroker.cli.login.TERMINAL", str(teams.folder / "missing"))
     names = {
         "login": f"--user alice --password-file {teams.file('right', 'alice-secret')}",
         "ca": f"--ca-file {teams.servers.authority.ca}", "free": free_port(), **teams.servers.addresses,
@@ -168,17 +171,63 @@ def test_a_record_that_is_too_large_does_not_hide_what_is_stored(teams: Teams) -
     assert alice("consume a.small").lines == lines
 
 
-async def test_another_worker_continues_if_one_is_killed(valkey: Server) -> None:
-    with WorkerProcess(valkey.url) as second:
-        second.wait_ready()
-        with WorkerProcess(valkey.url) as first:
-            async with Port.open(Settings(bootstrap_server=f"127.0.0.1:{first.wait_ready()}"), str) as port:
-                topic, producer = await port.topics.ensure("orders"), PortProducer(port)
-                await producer.send("orders", b"before", key=b"k", headers=())
-                first.process.kill()
-                await producer.send("orders", b"after", key=b"k", headers=())
-                bounds = await port.log.bounds([(topic, number) for number in range(topic.partitions)])
-    assert sum(each.high_watermark for each in bounds if not isinstance(each, KafkaError)) == 2
+def test_no_record_follows_one_that_the_worker_rejects(teams: Teams) -> None:
+    """bob cannot see the configs, so only the worker knows them."""
+    teams.redis.out("topic create state -p 1 -c cleanup.policy=compact")
+    teams.user("admin").out("acl add bob --producer --topic state")
+    lines = teams.file("lines", '{"key": "a", "value": "1"}\n{"value": "2"}\n{"key": "c", "value": "3"}\n')
+    assert teams.user("bob").error("produce state -J --file", lines).endswith("continue with line 2: tail -n +2 FILE.")
+    assert teams.redis.out("consume state") == "1\n"
+
+
+def test_an_error_says_what_may_be_stored(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
+    alice = teams.user("alice")
+    alice.out("topic create a.unknown")
+    teams.bury("a.failed", "a.unknown", 3)
+    monkeypatch.setattr(connection, "RETRY_S", 0)
+    lose_responses(monkeypatch, "produce", 2)
+    assert "Some records may be stored" in alice.error("produce a.unknown --file", teams.file("lines", "x\n"))
+    lose_responses(monkeypatch, "produce", 2)
+    assert "It may send up to 3 twice" in alice.error("dlq resend a.failed --all -y")
+
+
+def test_quotas_slow_a_command_down(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
+    ask, rejected = channel.Channel.ask, set()
+
+    async def limited(self: channel.Channel, name: str, /, **fields: Any) -> Any:
+        """Returns the worker's own responses to a client above its quota, which would need a minute to get."""
+        api = channel._api(name)
+        if name not in ("produce", "create_topics") or name in rejected:
+            return await ask(self, name, **fields)
+        rejected.add(name)
+        error = overdrawn() if name == "produce" else KafkaError(ErrorCode.THROTTLING_QUOTA_EXCEEDED)
+        return api.error_response(channel._message(api.request, fields), error, api.high)
+
+    monkeypatch.setattr(channel.Channel, "ask", limited)
+    monkeypatch.setattr("redbroker.operations.port.producer.RETRY_S", 0)
+    teams.user("alice").out("produce a.slow --file", teams.file("lines", "x\n"))
+    assert len(rejected) == 2 and teams.redis.out("consume a.slow") == "x\n"
+
+
+async def test_another_worker_continues_if_one_hangs_or_is_killed(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert connection.RESPONSE_S < connection.RETRY_S
+    with WorkerProcess(valkey.url) as first, WorkerProcess(valkey.url) as second:
+        addresses = ",".join(f"127.0.0.1:{each.wait_ready()}" for each in (first, second))
+        async with Port.open(Settings(bootstrap_server=addresses), str) as port:
+            topic, producer = await port.topics.ensure("orders"), PortProducer(port)
+            await producer.send("orders", b"before", key=b"k", headers=())
+            monkeypatch.setattr(connection, "RESPONSE_S", 1.0)
+            first.process.send_signal(signal.SIGSTOP)
+            try:
+                await producer.send("orders", b"hangs", key=b"k", headers=())
+            finally:
+                first.process.send_signal(signal.SIGCONT)  # now it appends its copy of the batch
+            second.process.kill()
+            await producer.send("orders", b"killed", key=b"k", headers=())
+            bounds = await port.log.bounds([(topic, number) for number in range(topic.partitions)])
+    assert sum(each.high_watermark for each in bounds if not isinstance(each, KafkaError)) == 3
 
 
 async def test_one_holder_marks_letters_and_only_those_that_exist(teams: Teams) -> None:

@@ -240,10 +240,13 @@ def test_reports_hide_the_topics_and_groups_of_others(shop: Teams) -> None:
     in_redis(shop, fill)
     shop.redis.out("group seek a.mixed --to start -t c.secret -y")
     alice = shop.user("alice")
-    for line in ("lag", "group describe a.mixed", "group describe a.shared", "transaction describe a.mixed"):
+    assert "only topics that you may not describe" in alice("lag a.mixed --max 0").out
+    assert alice("lag a.mixed --max 0").code == 1 and "secret" not in alice("lag").out
+    for line in ("group describe a.mixed", "group describe a.shared", "transaction describe a.mixed"):
         assert "c.secret" in shop.redis.out(line, "--format", "json")
         assert not re.search("secret|hidden", alice.out(line, "--format", "json"))
     assert not re.search("secret|hidden", alice.out("transaction list"))
+    shop.redis.out("group delete a.mixed -y")
     assert alice.json("transaction abort a.mixed -y") == {"transactional_id": "a.mixed", "aborted": True}
     assert shop.redis.json("transaction describe a.mixed")["state"] == "CompleteAbort"
 
@@ -309,9 +312,22 @@ def test_the_commands_of_the_manual_work(teams: Teams, tmp_path: Path) -> None:
     script = (
         f"(export REDBROKER_STORAGE_URL={teams.storage.url}\n{operator})\n{flags}export REDBROKER_CONFIG=team.toml\n"
     )
-    env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    env = os.environ | {"HOME": str(tmp_path), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     done = subprocess.run(
         ["bash", "-ec", script + team], cwd=tmp_path, env=env, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
     assert "\nhello\n" in done.stdout and "moved 3 partitions of shop.billing" in done.stdout
+
+
+def test_notes_explain_what_has_another_effect_than_expected(teams: Teams) -> None:
+    admin, alice = teams.user("admin"), teams.user("alice")
+    alice.out("topic create a.denied")
+    assert "creates the group a.billing" in alice("group seek a.billing --to end -t a.denied -y").err
+    assert "did you mean a.billing?" in alice("group seek a.biling --to end -t a.denied --dry-run").err
+    assert not alice("group seek a.billing --to end -y").err
+    admin.out("acl add alice --deny -o read --topic a.den*")
+    assert "Read Topic" in alice.error("consume a.denied"), "also if it is empty"
+    assert "still wins: DENY User:alice READ" in admin("acl add alice -o read --topic a.denied").err
+    assert not admin("acl add alice -o write --topic a.denied").err
+    assert "not UTF-8" in teams.redis.error("acl add bob -o read --group \udcff")
