@@ -9,6 +9,7 @@ Others have a `barrier`, whatever their rights are.
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from dataclasses import dataclass
 from hmac import compare_digest
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -22,7 +23,7 @@ from redbroker.errors import KafkaError, UsageError, without_servers
 from redbroker.security.addresses import is_loopback
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
     from starlette.requests import Request
 
@@ -58,8 +59,6 @@ class Visitor:
     """True if the console allows changes at all."""
     barrier: str = ""
     """Why the visitor cannot change users, ACLs and quotas, even with the right; or an empty text."""
-    logged: bool = False
-    """True if this request has written a change to the audit log."""
 
     @property
     def user(self) -> str:
@@ -156,8 +155,25 @@ class Visitor:
 
         Never pass the key or the value of a message.
         """
-        self.logged = True
         self._record(Event.CHANGED, change=change, **details)
+
+    @contextmanager
+    def changing(self, change: str, **subject: str) -> Iterator[dict[str, str]]:
+        """Log the change that the block makes. It may add results to the fields, or clear them if nothing has changed.
+
+        After an error, there is only a line if the change may be stored, or has a result already. It has the error.
+        """
+        fields = dict(subject)
+        try:
+            yield fields
+        except BaseException as error:
+            rejected = not error.may_be_done if isinstance(error, KafkaError) else isinstance(error, UsageError)
+            if not rejected or fields != subject:
+                reason = error.message if isinstance(error, KafkaError) else type(error).__name__
+                self.log_change(change, **fields, error=reason)
+            raise
+        if fields:
+            self.log_change(change, **fields)
 
     def _record(self, event: Event, **details: str) -> None:
         self.audit.record(event, self.session, api="console", **details)
@@ -183,6 +199,8 @@ class Access:
         settings = engine.settings
         self.acls_off = (of_worker or bool(secret)) and not checks_acls(settings, named_listeners(settings))
         """True if the worker checks no ACLs. Without a worker, this is unknown."""
+        self.through_worker = bool(secret)
+        """True if a worker has passed on each request, so at least that one runs."""
         self.takes_passwords = self.only_here or settings.http_tls or settings.sasl_secrets_without_tls
         """True if a form may send a password. The rule is that for the login of a Kafka user."""
 

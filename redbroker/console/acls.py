@@ -18,7 +18,8 @@ from redbroker.console.rendering import page
 from redbroker.console.security import ROWS_MAX, as_field, change_security, security_of, stored_acls
 from redbroker.errors import ErrorCode, KafkaError, UsageError
 from redbroker.operations.acls import check_resource, grouped, kind_name, resources_of, row_of, wanted_acls, word_of
-from redbroker.operations.names import doubt_about, user_name
+from redbroker.operations.names import check_typed, doubt_about, user_name
+from redbroker.operations.wording import counted
 from redbroker.security.acls import (
     ANY_NAME,
     CLUSTER_NAME,
@@ -84,6 +85,7 @@ def described_by(request: Request) -> tuple[list[AclBinding], list[str]]:
     user, warnings = user_name(query.get("user", "")), []
     if not user:
         raise UsageError("name a user, or * for all")
+    check_typed(user, as_field("user"), user=True)
     if user not in RESERVED and not fields_of(console_of(request).engine.security.users, user):
         doubt_about(user, as_field("user"))
         if "=" not in user and visitor_of(request).sees_cluster:
@@ -93,6 +95,7 @@ def described_by(request: Request) -> tuple[list[AclBinding], list[str]]:
     deny = query.get("permission") == "deny"
     wanted = wanted_acls(user, "producer" in query, "consumer" in query, operations, resources, hosts, deny, as_field)
     for kind, pattern, name in resources:
+        check_typed(name, as_field(word_of(kind)))
         warnings.append(check_resource(kind, pattern, name, as_field))
         if all(acl.resource_type is not kind for acl in wanted):
             warnings.append(f"these roles contain no right for the {kind_name(kind)} {name}")
@@ -117,6 +120,11 @@ async def ask_to_add(request: Request) -> Response:
     if "preview" in query:
         try:
             wanted, warnings = described_by(request)
+            if visitor_of(request).sees_cluster and (known := set(wanted).intersection(stored)):
+                wanted = [acl for acl in wanted if acl not in known]
+                if not wanted:
+                    raise UsageError("these ACLs exist already, so there is nothing to add")
+                warnings.append(f"the list omits {counted(len(known), 'ACL')} that the user has already")
         except UsageError as found:
             error = found
     return page(
@@ -128,9 +136,10 @@ async def ask_to_add(request: Request) -> Response:
 
 async def add(request: Request) -> Response:
     """`POST /access/acls/add?user=…`: add what the preview with the same URL has shown."""
-    await acls_to_change(request)
+    stored = set(await acls_to_change(request))
     wanted, _ = described_by(request)
-    await change_security(request, acls={acl.pack(): "" for acl in wanted})
+    if new := {acl.pack(): "" for acl in wanted if acl not in stored}:
+        await change_security(request, acls=new)
     query = urlencode({"name": user_name(wanted[0].principal), "result": "acls"})
     return RedirectResponse(f"/access/user?{query}", 303)
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from starlette.routing import Route
 
 from redbroker.broker.audit import Event, line_of_command, line_of_note
-from redbroker.console.audit_events import for_operator, for_team, groups_of, sentence_of, topics_of, users_of
+from redbroker.console.audit_events import for_operator, for_team, groups_of, has_name, sentence_of, topics_of, users_of
 from redbroker.console.context import console_of, visitor_of
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
@@ -100,8 +100,8 @@ async def audit(request: Request) -> Response:
     """
     engine, visitor = console_of(request).engine, visitor_of(request)
     asked = {name: request.query_params.get(name, "") for name in (*NAMES, "event", "from", "until", "newest")}
-    first_ms = time_of(asked, "from", -math.inf)
-    last_ms = min(time_of(asked, "until", math.inf), time_of(asked, "newest", math.inf))
+    first_ms, until_ms = time_of(asked, "from", -math.inf), time_of(asked, "until", math.inf)
+    last_ms = min(until_ms, time_of(asked, "newest", math.inf))
     if first_ms > last_ms:
         raise UsageError("From is later than Until; fix: exchange the two times.")
     if asked["event"] not in EVENTS:
@@ -118,7 +118,7 @@ async def audit(request: Request) -> Response:
             seen = (for_operator if sees_all else for_team)(
                 line.fields, allows
             )  # before filters, which would show more
-            if seen and all(asked[name] in names(seen) for name, names in NAMES.items() if asked[name]):
+            if seen and all(has_name(names(seen), asked[name]) for name, names in NAMES.items() if asked[name]):
                 selected.append(line._replace(fields=seen))
     listing = Listing(request, ROWS_MAX)
     rows = [(line, sentence_of(line.fields)) for line in listing.page(selected)]
@@ -126,6 +126,7 @@ async def audit(request: Request) -> Response:
     await engine.topics.reload()
     return page(
         request, "audit.html", asked=asked, events=EVENTS, listing=listing, dropped=dropped,
+        times={name: ms for name, ms in (("from", first_ms), ("until", until_ms)) if asked[name]},
         rows=rows, groups={each.name for each in groups},
         newest=selected[0].time_ms if selected else "", forbidden=found.forbidden,
         begins={what: time_ms for what, time_ms in found.begins.items() if time_ms > first_ms},

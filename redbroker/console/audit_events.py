@@ -13,7 +13,7 @@ from redbroker.console.access import Right
 from redbroker.engine.cluster.stored_audit import VALUE_CHARACTERS_MAX
 from redbroker.security.acls import CLUSTER_NAME
 
-__all__ = ["Sentence", "for_operator", "for_team", "groups_of", "sentence_of", "topics_of", "users_of"]
+__all__ = ["Sentence", "for_operator", "for_team", "groups_of", "has_name", "sentence_of", "topics_of", "users_of"]
 
 Fields = Mapping[str, str]
 
@@ -27,6 +27,7 @@ CONFIG_RIGHTS = {"topic": Right.DESCRIBE_CONFIGS_TOPIC, "group": Right.DESCRIBE_
 CONFIGS = ("set", "unset")
 LISTS = ("offsets", "before", "partitions", "topics", "to")
 """The fields that can name several topics: `orders:0=5 returns:0=7`, or `orders, returns`."""
+OFFSETS = {"offsets", "before"}
 FOR_TEAMS = {
     *RIGHTS, "event", "principal", "author", "api", "change", "member", "producer_id", "letters", "messages",
     "partition", "offset",
@@ -98,16 +99,30 @@ def items(field: str, text: str) -> Iterator[tuple[str, str]]:
         yield "" if field == "partitions" and word.isdecimal() else word.partition(":")[0], word
 
 
+def of_acl(fields: Fields, kind: str) -> str:
+    """Return the name in the ACL of an event, if it is for this type of resource. A prefix ends with `*`."""
+    return fields.get("acl", "").partition(f" on {kind} ")[2].rpartition(" from ")[0]
+
+
+def has_name(names: set[str], asked: str) -> bool:
+    """Return True if a filter finds one of these names. Each of them can be a prefix that ends with `*`."""
+
+    def covers(prefix: str, name: str) -> bool:
+        return prefix.endswith("*") and name.startswith(prefix[:-1])
+
+    return any(name == asked or covers(asked, name) or covers(name, asked) for name in names)
+
+
 def topics_of(fields: Fields) -> set[str]:
     """Return the topics that an event is about."""
     fields = named(fields)
     listed = {topic for field in LISTS for topic, _ in items(field, fields.get(field, ""))}
-    return {fields.get("topic", ""), fields.get("queue", ""), *listed} - {""}
+    return {fields.get("topic", ""), fields.get("queue", ""), of_acl(fields, "TOPIC"), *listed} - {""}
 
 
 def groups_of(fields: Fields) -> set[str]:
     """Return the groups that an event is about."""
-    return {named(fields).get("group", ""), fields.get("application", "")} - {""}
+    return {named(fields).get("group", ""), fields.get("application", ""), of_acl(fields, "GROUP")} - {""}
 
 
 def users_of(fields: Fields) -> set[str]:
@@ -117,7 +132,11 @@ def users_of(fields: Fields) -> set[str]:
 
 
 def for_operator(fields: Fields, allows: Callable[[Right, str], bool]) -> dict[str, str] | None:
-    """Return an event as a visitor with Describe on the cluster may see it. Quotas and configs need DescribeConfigs."""
+    """Return an event as a visitor with Describe on the cluster may see it.
+
+    Quotas and configs need DescribeConfigs, and offsets Describe on their group and topic.
+    """
+    fields = without_offsets(fields, allows)
     right, name = Right.DESCRIBE_CONFIGS_CLUSTER, CLUSTER_NAME
     if "quota" in fields:
         return dict(fields) if allows(right, name) else None
@@ -127,6 +146,18 @@ def for_operator(fields: Fields, allows: Callable[[Right, str], bool]) -> dict[s
     if fields.keys().isdisjoint(CONFIGS) or allows(right, name):
         return dict(fields)
     return {field: value for field, value in fields.items() if field not in CONFIGS}
+
+
+def without_offsets(fields: Fields, allows: Callable[[Right, str], bool]) -> dict[str, str]:
+    """Return an event with only the offsets of groups and topics that the visitor may describe."""
+    describes = all(allows(right, fields[field]) for field, right in RIGHTS.items() if field in fields)
+    seen = {field: value for field, value in fields.items() if describes or field != "offset"}
+    for field in OFFSETS & seen.keys():
+        seen[field] = " ".join(
+            word if describes and allows(Right.DESCRIBE_TOPIC, topic) else word.partition("=")[0]
+            for topic, word in items(field, seen[field])
+        )
+    return seen
 
 
 def for_team(fields: Fields, allows: Callable[[Right, str], bool]) -> dict[str, str] | None:

@@ -23,9 +23,9 @@ from redbroker.security.addresses import foreign_host
 if TYPE_CHECKING:
     from starlette.datastructures import Headers
     from starlette.responses import Response
-    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+    from starlette.types import ASGIApp, Receive, Scope, Send
 
-    from redbroker.console.access import Access, Visitor
+    from redbroker.console.access import Access
 
 __all__ = ["Entrance", "foreign_sender"]
 
@@ -44,10 +44,7 @@ FOREIGN_SENDER = (
 
 
 class Entrance:
-    """Finds the visitor of each request, and rejects what other programs and other web sites send.
-
-    Each change has a line in the audit log, also if its page writes none.
-    """
+    """Finds the visitor of each request, and rejects what other programs and other web sites send."""
 
     def __init__(self, app: ASGIApp, access: Access) -> None:
         self._app, self._access = app, access
@@ -55,23 +52,7 @@ class Entrance:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one request."""
         request = Request(scope)
-        rejection = self._rejection(request)
-        if rejection or request.method in SAFE:
-            await (rejection or self._app)(scope, receive, send)
-            return
-        status = 500
-
-        async def note_status(message: Message) -> None:
-            nonlocal status
-            status = message.get("status", status)
-            await send(message)
-
-        try:
-            await self._app(scope, receive, note_status)
-        finally:
-            visitor: Visitor = request.state.visitor
-            if status not in range(400, 500) and not visitor.logged:  # after another error, the change may be stored
-                visitor.log_change(f"{request.method} {request.url.path}", query=request.url.query)
+        await (self._rejection(request) or self._app)(scope, receive, send)
 
     def _rejection(self, request: Request) -> Response | None:
         visitor = self._access.visitor(request)

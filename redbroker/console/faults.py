@@ -17,7 +17,7 @@ STATUS = {
 def status_of(error: Exception | None) -> int:
     """Return the status of a page with this error, or 200 without one.
 
-    It is 503 if a retry can help. Then a change may be stored already, so the audit log has it.
+    It is 503 if a retry can help.
     """
     if error is None:
         return 200

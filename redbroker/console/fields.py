@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 import orjson
@@ -21,6 +24,11 @@ NAME_CHARS_MAX = 200
 INDEX = re.compile(r"\[(\d*)\*?\]")
 PLAIN = re.compile(r"[A-Za-z0-9 @._-]+")
 """Texts that stand in JSON as they are, unless it has escapes such as \\u0041."""
+LONG_NUMBER = re.compile(rb"[\d.]{16}")
+"""A float may round it."""
+EXACT = json.JSONDecoder(parse_int=Decimal, parse_float=Decimal, parse_constant=str)
+"""Slower than orjson, but it rounds no number, and it reads NaN and half of a surrogate pair."""
+UNREADABLE = (ValueError, ArithmeticError, RecursionError)
 
 
 def field_pattern(console: Console, field: str, words: str, *, ignore_case: bool = True) -> Pattern:
@@ -40,8 +48,8 @@ def field_pattern(console: Console, field: str, words: str, *, ignore_case: bool
     def matches(record: Record) -> bool:
         decoded = schemas.decoded(record.value)
         try:
-            value = orjson.loads(decoded.json if decoded else record.value or b"")
-        except orjson.JSONDecodeError:
+            value = _loaded(decoded.json if decoded else record.value or b"", wanted)
+        except UNREADABLE:
             return False
         return any(map(is_wanted, contents(value, names, keys)))
 
@@ -75,11 +83,19 @@ def contents(value: Any, names: list[str], keys: list[dict[str, int]]) -> Iterat
                 waiting += [(each, depth) for each in value]
 
 
+def _loaded(data: bytes, wanted: Any) -> Any:
+    """The JSON value, exact enough for a comparison with `wanted`."""
+    if not (isinstance(wanted, (list, dict)) or (isinstance(wanted, Decimal) and LONG_NUMBER.search(data))):
+        with suppress(orjson.JSONDecodeError):
+            return orjson.loads(data)
+    return EXACT.decode(data.decode("utf-8-sig", "replace"))
+
+
 def _parsed(words: str) -> Any:
     """The number, boolean, null or quoted text that the words are in JSON; otherwise the words."""
     try:
-        return orjson.loads(words)
-    except orjson.JSONDecodeError:
+        return EXACT.decode(words)
+    except UNREADABLE:
         return words
 
 
@@ -90,6 +106,8 @@ def _comparison(words: str, wanted: Any, folded: Callable[[str], str]) -> Callab
     def is_wanted(found: Any) -> bool:
         if isinstance(found, str):
             return folded(found) == text
+        if isinstance(found, float):
+            found = Decimal(repr(found))
         return bool(found == wanted) and isinstance(found, bool) == isinstance(wanted, bool)
 
     return is_wanted if words else lambda found: True

@@ -6,6 +6,7 @@ The page for unknown addresses offers the similar ones.
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Callable
 from difflib import get_close_matches
 from typing import TYPE_CHECKING
@@ -29,6 +30,7 @@ SHOWN_MAX = 100
 SIMILAR_MAX = 5
 NAME_CHARS_MAX = 249
 WAIT_S = 1.0
+FOR_COMMANDS = re.compile(r"; `redbroker \w+ list` shows all \w+\.$")
 PAGES = ("topics", "groups", "queues", "dead-letters", "transactions", "access", "audit")
 
 
@@ -50,8 +52,10 @@ async def not_found(request: Request, sentence: str) -> Response:
     with contextlib.suppress(KafkaError, TimeoutError):
         async with timeout(WAIT_S):
             found = await links(request, name, similar) + found
-    # What follows a semicolon is for the command line, or names what the links show.
-    sentence = sentence.partition("; did you mean")[0].partition("; `redbroker")[0].rstrip(".")
+    if not parts[0].startswith("transaction"):  # the links have no transactional ids
+        for _, _, text in found:
+            sentence = sentence.removesuffix(f"; did you mean {text}?")
+    sentence = FOR_COMMANDS.sub("", sentence).removesuffix(".")
     return page(request, "not_found.html", 404, sentence=sentence[:1].upper() + sentence[1:], found=found)
 
 

@@ -136,16 +136,16 @@ async def move(request: Request) -> Response:
     for topic in {row["topic"] for row in rows}:
         visitor.require(Right.READ_TOPIC, topic)
         topic_named(console.engine, topic, visitor.sees_topic)
+    offsets = places({TopicPartition(row["topic"], row["partition"]): row["to"] for row in rows})
     try:
-        await seek(console.engine, name, rows)
+        with visitor.changing("move offsets", group=name, partitions=str(len(rows)), offsets=offsets):
+            await seek(console.engine, name, rows)
     except UsageError as error:
         return await show_seek(request, str(error))
     except KafkaError as error:
         if error.code != ErrorCode.NON_EMPTY_GROUP:
             raise
         return await show_seek(request, "The group has members again. So nothing was moved.")
-    offsets = places({TopicPartition(row["topic"], row["partition"]): row["to"] for row in rows})
-    visitor.log_change("move offsets", group=name, partitions=str(len(rows)), offsets=offsets)
     return RedirectResponse(f"/group?{urlencode({'name': name, 'result': len(rows)})}", 303)
 
 
@@ -185,12 +185,12 @@ async def delete(request: Request) -> Response:
     visitor.require_change(Right.DELETE_GROUP, name)
     try:
         await require_deletable(console.engine, name)
-        [result] = await console.engine.groups.delete([name])
-        raised(result)
+        with visitor.changing("delete group", group=name):
+            [result] = await console.engine.groups.delete([name])
+            raised(result)
     except KafkaError as error:
         if error.code != ErrorCode.GROUP_ID_NOT_FOUND:  # a second click
             raise
-    visitor.log_change("delete group", group=name)
     return RedirectResponse(f"/groups?{urlencode({'result': name})}", 303)
 
 

@@ -56,17 +56,18 @@ async def overview(request: Request) -> Response:
     engine, history = console.engine, console.history
     sees_cluster = visitor.sees_cluster
     masters, shards, missing, _ = await asyncio.gather(
-        read_masters(engine), read_voters(engine), refresh_workers(engine), history.refresh()
+        read_masters(engine), read_voters(engine), refresh_workers(console), history.refresh()
     )
     groups = [row for row in history.lag_rows if visitor.sees_lag(row)]
     cluster = of_cluster(
         masters, voters_health(shards, expected=engine.storage.quorum is not None), lost=engine.topics.lost,
         live=len(engine.workers.live()), missing=missing,
         certificates=ending_certificates(engine.workers.certificates()),
+        emptied=engine.workers.saw_loss(), any_topic=bool(engine.topics.all()),
     )  # fmt: skip
     findings: list[Finding] | str | None = []
     if sees_cluster:
-        state = [(each.level, each.part, each.name) for each in cluster]
+        state = [each.sentence for each in cluster], [each.rejects for each in masters]
         findings = await console.checkup.newest(state, 0 if cluster else WAIT_S)
     verdict = Verdict(
         cluster if sees_cluster else without_names(cluster), of_checks(findings, cluster),
@@ -82,6 +83,8 @@ async def overview(request: Request) -> Response:
         verdict=verdict,
         workers=engine.workers.live(),
         missing=missing or {},
+        workers_known=missing is not None,
+        current=history.is_current,
         may_forget=visitor.changes(Right.ALTER_CLUSTER, CLUSTER_NAME),
         masters=masters,
         shards=shards,
@@ -102,8 +105,9 @@ async def forget_worker(request: Request) -> Response:
     visitor = visitor_of(request)
     visitor.require_change(Right.ALTER_CLUSTER, CLUSTER_NAME)
     address = (await form_of(request)).get("address", "")
-    if await console_of(request).engine.workers.forget(address):
-        visitor.log_change("forget worker", worker=address)
+    with visitor.changing("forget worker", worker=address) as logged:
+        if not await console_of(request).engine.workers.forget(address):
+            logged.clear()
     return RedirectResponse("/", 303)
 
 
@@ -186,12 +190,14 @@ def voters_health(seen: Overview | None, *, expected: bool) -> Health | None:
     return NO_VOTER if expected else None
 
 
-async def refresh_workers(engine: Engine) -> dict[str, int] | None:
-    """Read the live workers, and return the missing ones. None: Redis does not reply, and the last known ones stay."""
+async def refresh_workers(console: Console) -> dict[str, int] | None:
+    """Read the live workers, and return the missing ones. None: Redis does not reply, or lacks their heartbeats."""
+    workers = console.engine.workers
     with contextlib.suppress(KafkaError, TimeoutError):
         async with timeout(WAIT_S):
-            await engine.workers.refresh()
-            return await engine.workers.missing()
+            await workers.refresh()
+            if not (workers.silent and (console.access.through_worker or await workers.hindered())):
+                return await workers.missing()
     return None
 
 

@@ -80,12 +80,13 @@ class Master(NamedTuple):
 
 def of_cluster(
     masters: Iterable[Master], voters: Health | None, *, lost: bool, live: int, missing: Iterable[str] | None,
-    certificates: Mapping[str, str],
+    certificates: Mapping[str, str], emptied: bool = False, any_topic: bool = True,
 ) -> list[Problem]:  # fmt: skip
     """Return what is wrong with Redis, its voters, and the workers.
 
     `lost`: whether Redis is empty, although the bucket has records. `live`: how many workers run. `missing`: the
     addresses of those that were killed; None if that could not be read. `certificates`: see `ending_certificates`.
+    `emptied`: whether a process that still runs has seen Redis lose all topics.
     """
     found = list(_masters(masters))
     if voters is not None and voters.code != WELL:
@@ -94,8 +95,15 @@ def of_cluster(
     if lost:
         effect = "Groups wait. The bucket has the older messages. If Redis has a wrong folder, correct that."
         found.append(Problem("bad", "redis", "", "Redis has lost its data", effect, "redbroker tier recover"))
+    elif emptied:
+        effect = (
+            "All topics and groups were lost, by FLUSHALL or a lost disk. Stop workers and apps, and restore a backup."
+            " This message stays until the workers and the console are restarted."
+        )
+        found.append(Problem("warn" if any_topic else "bad", "redis", "", "Redis was emptied", effect))
     if missing is None:
-        found.append(Problem("unknown", "workers", "", "The workers could not be read", "Those below may have ended."))
+        effect = "Redis has no new heartbeats, so it is not known which of them run."
+        found.append(Problem("unknown", "workers", "", "The workers could not be read", effect))
     for address in missing or ():
         clients = "Kafka clients use the others" if live else "No worker is left for Kafka clients"
         effect = f"It was killed, or cannot reach Redis. {clients}. Read its log, and start it again."
@@ -152,10 +160,11 @@ def of_checks(findings: Sequence[Finding] | str | None, cluster: Iterable[Proble
     explained, notes = any(each.level == "bad" and each.part != "workers" for each in cluster), 0
     for each, servers in alike(findings):
         notes += each.level == "note"
-        effect = f"{', '.join(servers)}: {each.sentence}: {each.loses}."
+        cause = f"{', '.join(servers)}: {each.sentence}"
         if each.level == "risk" and each.loses not in (REJECTS_ALL, STOPS_ALL):
-            yield Problem("warn", "checks", each.sentence, "Messages can be lost", effect, each.fix)
+            yield Problem("warn", "checks", each.sentence, f"Risk: {each.loses}", f"{cause}.", each.fix)
         elif each.level == "risk" and not explained:
+            effect = f"{cause}: {each.loses}."
             yield Problem("bad", "checks", each.sentence, "The storage cannot be used", effect, each.fix)
     if notes:
         yield Problem("note", "checks", "", f"The cluster runs, with {counted(notes, 'note')} from its checks", "")

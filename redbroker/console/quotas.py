@@ -15,7 +15,7 @@ from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
 from redbroker.console.security import ROWS_MAX, as_field, change_security, security_of
 from redbroker.errors import ErrorCode, KafkaError, UsageError
-from redbroker.operations.names import doubt_about
+from redbroker.operations.names import check_typed, doubt_about
 from redbroker.operations.quotas import EACH, NAMES, amount, named, shown
 from redbroker.security.quotas import (
     CLIENT_KEYS,
@@ -90,6 +90,8 @@ async def add(request: Request) -> Response:
     form = {name: text for name, value in (await form_of(request)).items() if (text := value.strip())}
     try:
         entity = named(form.get("user"), form.get("client-id"), form.get("ip"), as_field)
+        check_typed(entity.user or "", as_field("user"), user=True)
+        check_typed(entity.client_id or "", as_field("client-id"))
         for kind in KINDS:
             if form.get(kind, EACH) != EACH:
                 doubt_about(form[kind], as_field(kind), commas=kind == "client-id")

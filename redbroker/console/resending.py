@@ -87,15 +87,23 @@ async def send(request: Request) -> Response:
     selection = Selection(frozenset(places), cause=form.get("cause", ""), corrected=corrected)
     busy, following = "", dict(starts)
     try:
-        outcome = await resend(
-            console.connection, topic, selection, span=(starts, ends), seconds_max=REQUEST_S, refusal=refusal
-        )
+        with visitor.changing("resend dead letters", topic=topic.name) as logged:
+
+            def advance(count: int) -> None:
+                if count:
+                    logged["letters"] = str(int(logged.get("letters", 0)) + count)
+
+            outcome = await resend(
+                console.connection, topic, selection, advance, span=(starts, ends), seconds_max=REQUEST_S,
+                refusal=refusal,
+            )  # fmt: skip
+            logged.update(letters=str(outcome.sent.total()), to=", ".join(outcome.sent))
+            if not outcome.sent:
+                logged.clear()
     except BusyError as error:
         busy = str(error)
     else:
         sent, left, following = sent + outcome.sent, left + outcome.left, outcome.next
-        letters, targets = str(outcome.sent.total()), ", ".join(outcome.sent)
-        visitor.log_change("resend dead letters", topic=topic.name, letters=letters, to=targets)
     done = not busy and all(following[partition] >= end for partition, end in ends.items())
     if done and (gone := len(places) - sent.total() - left.total()) > 0:
         left["no longer in the topic"] += gone

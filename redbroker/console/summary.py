@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from redbroker.console.context import Console
     from redbroker.engine.cluster.topic import Topic
 
-__all__ = ["Summary", "summary_of"]
+__all__ = ["Summary", "duration", "summary_of"]
 
 
 class Summary(NamedTuple):
@@ -38,12 +38,17 @@ def summary_of(console: Console, visitor: Visitor, topic: Topic) -> Summary:
     return Summary(history.topics.get(topic.name, TopicState()), retention, groups)
 
 
+def duration(time_ms: int) -> str:
+    """`1` -> `1 ms`, `90_000` -> `1 m 30 s`."""
+    return f"{time_ms} ms" if 0 < time_ms < 1_000 else age(time_ms / 1_000)
+
+
 def retention_of(configs: Mapping[str, str]) -> list[str]:
     """`["7 d", "1.0 GiB per partition", "compacted"]`, or `["no limit"]`."""
     found, policy = [], configs["cleanup.policy"]
     if "delete" in policy:
         if 0 <= (time_ms := int(configs["retention.ms"])) < LONG_MAX:
-            found.append(age(time_ms / 1_000).partition(" 0 ")[0])
+            found.append(duration(time_ms).partition(" 0 ")[0])
         if 0 <= (nbytes := int(configs["retention.bytes"])) < LONG_MAX:
             found.append(f"{size(nbytes)} per partition")
     return found + ["compacted"] * ("compact" in policy) or ["no limit"]

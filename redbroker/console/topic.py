@@ -13,13 +13,14 @@ from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
+from redbroker.console.summary import duration
 from redbroker.engine.cluster.status import COUNT_CALLS_MAX
 from redbroker.errors import KafkaError
 from redbroker.kafka_configs.types import INT_MAX, LONG_MAX, ConfigSource
 from redbroker.kafka_configs.values import without_units
 from redbroker.operations.counts import records_between
 from redbroker.operations.topics import readable_configs
-from redbroker.operations.wording import age, size
+from redbroker.operations.wording import size
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -72,7 +73,7 @@ def meaning(name: str, value: str | None) -> str:
     if int(value) in (INT_MAX, LONG_MAX):
         return "no limit"
     if name.endswith(".ms"):
-        return age(int(value) / 1000)
+        return duration(int(value))
     return size(int(value)) if name.endswith(".bytes") else ""
 
 
@@ -87,12 +88,12 @@ async def change_config(request: Request) -> Response:
     name, value = form.get("config", ""), form.get("value", "")
     unset = "default" in form
     new = {} if unset else without_units({name: value})
+    changed = {"unset": name} if unset else {"set": f"{name}={new[name]}"}
     try:
-        await console_of(request).engine.topics.configure(topic.name, new, [name] * unset)
+        with visitor_of(request).changing("change configs", topic=topic.name, **changed):
+            await console_of(request).engine.topics.configure(topic.name, new, [name] * unset)
     except KafkaError as error:
         return await listed(request, edited=name, value=value, error=error)
-    changed = {"unset": name} if unset else {"set": f"{name}={new[name]}"}
-    visitor_of(request).log_change("change configs", topic=topic.name, **changed)
     return RedirectResponse(f"/topics/{topic.name}/configs#{name}", 303)
 
 

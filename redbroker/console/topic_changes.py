@@ -66,10 +66,10 @@ async def add_partitions(request: Request) -> Response:
     try:
         if not re.fullmatch(r"\d{1,9}", text, re.ASCII):
             raise UsageError(f"{text!r} is not a number of partitions.")
-        await grow(console_of(request).engine, topic.name, int(text), visible=visitor_of(request).sees_group)
+        with visitor_of(request).changing("add partitions", topic=topic.name, partitions=text):
+            await grow(console_of(request).engine, topic.name, int(text), visible=visitor_of(request).sees_group)
     except (KafkaError, UsageError) as error:
         return await forms(request, failed="partitions", error=error)
-    visitor_of(request).log_change("add partitions", topic=topic.name, partitions=text)
     return RedirectResponse(f"/topics/{topic.name}/partitions", 303)
 
 
@@ -79,9 +79,10 @@ async def delete_messages(request: Request) -> Response:
     require_same(topic, form)
     engine = console_of(request).engine
     before = [each.log_start_offset for each in await bounds_of(engine, topic)]
-    starts = await trim(engine, topic, read_targets(topic, form.get("targets", "")))
-    deleted = sum(start - before[partition] for partition, start in starts.items())
-    visitor_of(request).log_change("delete messages", topic=topic.name, messages=str(deleted))
+    with visitor_of(request).changing("delete messages", topic=topic.name) as logged:
+        starts = await trim(engine, topic, read_targets(topic, form.get("targets", "")))
+        deleted = sum(start - before[partition] for partition, start in starts.items())
+        logged["messages"] = str(deleted)
     return RedirectResponse(f"/topics/{topic.name}/change?result={deleted}", 303)
 
 
@@ -108,8 +109,8 @@ async def delete(request: Request) -> Response:
         error = UsageError(f"Nothing was deleted. Type {topic.name} to confirm.")
         return await forms(request, failed="topic", error=error)
     require_same(topic, form)
-    await console_of(request).engine.topics.delete(topic.name)
-    visitor_of(request).log_change("delete topic", topic=topic.name)
+    with visitor_of(request).changing("delete topic", topic=topic.name):
+        await console_of(request).engine.topics.delete(topic.name)
     return RedirectResponse(f"/topics?result={topic.name}", 303)
 
 

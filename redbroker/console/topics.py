@@ -65,10 +65,11 @@ async def create(request: Request) -> Response:
     if not visitor.allows(Right.CREATE_CLUSTER, CLUSTER_NAME) or not visitor.may_change:
         visitor.require_change(Right.CREATE_TOPIC, name)
     try:
-        await engine.topics.create(name, count_of(form.get("partitions", "")), configs_of(form.get("configs", "")))
+        partitions, configs = count_of(form.get("partitions", "")), configs_of(form.get("configs", ""))
+        with visitor.changing("create topic", topic=name):
+            await engine.topics.create(name, partitions, configs)
     except (KafkaError, UsageError) as error:
         return await listed(request, form, error)
-    visitor.log_change("create topic", topic=name)
     return RedirectResponse(f"/topics/{name}", 303)
 
 

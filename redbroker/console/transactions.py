@@ -148,9 +148,9 @@ async def abort(request: Request) -> Response:
     engine, visitor, name = console_of(request).engine, visitor_of(request), request.query_params.get("id", "")
     visitor.require_change(Right.WRITE_TRANSACTIONAL_ID, name)
     form, found = await form_of(request), await existing(engine, name, visitor.sees_transaction)
-    if form.get("number") != str(found.number) or not await engine.transactions.abort(name, found.number):
-        raise UsageError("This transaction has ended meanwhile, so nothing was aborted.")
-    visitor.log_change("abort transaction", transactional_id=name)
+    with visitor.changing("abort transaction", transactional_id=name):
+        if form.get("number") != str(found.number) or not await engine.transactions.abort(name, found.number):
+            raise UsageError("This transaction has ended meanwhile, so nothing was aborted.")
     await finish(engine, name)
     return RedirectResponse(f"/transaction?{urlencode({'id': name, 'result': 'aborted'})}", 303)
 

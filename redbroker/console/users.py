@@ -22,7 +22,7 @@ from redbroker.console.rendering import page
 from redbroker.console.security import ROWS_MAX, as_field, change_security, security_of, stored_acls
 from redbroker.errors import ErrorCode, KafkaError, UsageError
 from redbroker.operations.acls import grouped
-from redbroker.operations.names import check_plain, user_name
+from redbroker.operations.names import check_plain, check_typed, user_name
 from redbroker.operations.users import check_password, password_fields, removed_fields
 from redbroker.security.acls import ANY_USER, CLUSTER_NAME, AclBinding
 from redbroker.security.scram import Mechanism
@@ -134,6 +134,7 @@ async def create(request: Request) -> Response:
         if problem := name_problem(name):
             raise UsageError(problem)
         check_plain(name, as_field("name"))
+        check_typed(name, as_field("name"), user=True)
         await set_password(request, name, form, exists=False)
     except UsageError as error:
         return await listed(request, form, error)

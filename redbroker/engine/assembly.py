@@ -141,6 +141,7 @@ async def assemble(
     log = Log(storage, announcements, settings, copies=durability.copies, exists=topics.exists, pressure=pressure)
     lifetime.at_end(log.close)
     workers = Workers(storage, keys, settings, gone=log.worker_gone)
+    workers.losses = lambda: topics.losses
     shares = Shares(storage, log, announcements, settings, durability.copies)
     groups = Groups(storage, announcements, settings, durability, topics, shares)
     lifetime.at_end(groups.close)

@@ -44,6 +44,14 @@ def doubt_about(name: str, flag: str, *, commas: bool = False) -> str:
     return f"{flag} {printable(name)} is one name with a comma; if you mean several, name each one separately"
 
 
+def check_typed(name: str, flag: str, *, user: bool = False) -> None:
+    """Raise `UsageError` for a name that people could not read or type again. `user`: it is from `user_name`."""
+    if re.search(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]", name):
+        raise UsageError(f"{flag} takes a name without control characters, not {name!r}; fix: type it again")
+    if user and user_name(name) != name:
+        raise UsageError(f"{flag} has User: twice, so it could be taken for another user; fix: write it once")
+
+
 def check_plain(name: str, flag: str) -> None:
     """Raise `UsageError` for `'ann'` and `ann ` with a line end or space: others would not have this name."""
     if name != (plain := without_quotes(name.strip()).strip()):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from decimal import Decimal
 
 from redbroker.errors import UsageError
 from redbroker.operations.names import Label, as_flag, user_name
@@ -48,7 +49,7 @@ def amount(text: str, key: str, label: Label = as_flag) -> float:
         nbytes = size_bytes(number)
         if nbytes is not None:
             return nbytes
-    if not re.fullmatch(r"\d{1,18}(\.\d{1,9})?", number, re.ASCII):
+    if not re.fullmatch(r"\d{1,308}(\.\d{1,340})?", number, re.ASCII):
         expected = "bytes per second, such as 500kB/s or 10MB/s" if key in BYTES else "a number, such as 5/s"
         if key == REQUEST_TIME:
             expected = "a share of the time of one worker, such as 50%"
@@ -60,9 +61,7 @@ def shown(key: str, value: float | None) -> str | None:
     """Return an amount exactly, so that `quota set` accepts it."""
     if value is None:
         return None
-    if key == REQUEST_TIME:
-        return f"{value:g}%"
     if key not in BYTES:
-        return f"{value:g}/s"
+        return f"{Decimal(repr(value)).normalize():f}{'%' if key == REQUEST_TIME else '/s'}"
     unit = max((unit for unit, size in UNITS.items() if value % size == 0), key=UNITS.__getitem__)
     return f"{int(value) // UNITS[unit]} {unit}B/s"

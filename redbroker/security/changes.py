@@ -19,7 +19,7 @@ def described(table: str, field: str, value: str | None) -> dict[str, str]:
             return {"change": change, "user": rest, "mechanism": Mechanism(int(kind)).sasl_name}
         if table == "acls":
             return {"change": "remove ACL" if removed else "add ACL", "acl": str(AclBinding.unpack(field))}
-        change = "remove quota" if value is None else f"set quota to {float(value):g}"
+        change = "remove quota" if value is None else f"set quota to {float(value):.15g}"
         return {"change": change, "quota": kind, "entity": str(QuotaEntity.unpack(rest))}
     except (ValueError, TypeError, LookupError):  # a newer version has stored it
         return {"change": f"{'remove from' if removed else 'change'} {table}", "field": field}

@@ -9,26 +9,20 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import httpx
-import orjson
 import pytest
-from starlette.applications import Starlette
 from starlette.datastructures import Headers
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
 
 from redbroker import Admin, Connection, Consumer, Producer
-from redbroker.config import Settings
-from redbroker.console.access import Access, visitor_headers
+from redbroker.console.access import visitor_headers
 from redbroker.console.app import PARTS
-from redbroker.console.context import visitor_of
-from redbroker.console.entrance import Entrance, foreign_sender
+from redbroker.console.entrance import foreign_sender
 from redbroker.console.files import url_of
 from redbroker.engine.groups.offsets import Commit
 from redbroker.security.acls import Operation, ResourceType
+from tests.console.visitors import audit_lines
 from tests.support.console import QUICK, Site, allow, as_alice, running_console
 from tests.support.failures import paused
 from tests.support.servers import Server, wait_until
@@ -101,23 +95,16 @@ def test_responses_with_data_are_not_stored_and_files_are_until_they_change(site
     assert site.get("/static/console.js", headers={"If-None-Match": old.headers["etag"]}).status_code == 304
 
 
-async def test_every_change_is_in_the_audit_log(caplog: pytest.LogCaptureFixture) -> None:
-    async def change(request: Request) -> Response:
-        if details := dict(request.query_params):
-            visitor_of(request).log_change("delete topic", **details)
-        return Response(status_code=int(request.path_params["status"]))
-
-    app = Starlette(routes=[Route("/{status}", change, methods=["GET", "POST"])])
-    entrance = Entrance(app, Access(cast("Any", SimpleNamespace(settings=Settings())), may_change=True))
-    transport = httpx.ASGITransport(entrance, client=("10.0.0.7", 1))
-    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
-        for path in ("/303?topic=orders", "/303", "/404", "/500"):
-            await client.post(path, headers={"Origin": "http://localhost"})
-        await client.get("/200")
-    lines = [orjson.loads(each.message) for each in caplog.records if each.name == "redbroker.audit"]
-    assert [line["change"] for line in lines] == ["delete topic", "POST /303", "POST /500"]
-    assert {line["host"] for line in lines} == {"10.0.0.7"}
-    assert lines[0]["topic"] == "orders"
+def test_a_request_that_changes_nothing_is_no_change_in_the_audit_log(
+    site: Site, caplog: pytest.LogCaptureFixture
+) -> None:
+    site.run(lambda connection: connection.engine.topics.create("orders.dlq", 1))
+    for path, status in {
+        "/topics/orders.dlq/delete/": 307, "/workers/forget": 303, "/group/delete?name=g": 303,
+        "/dead-letters/orders.dlq/resend": 200, "/topics": 400,
+    }.items():  # fmt: skip
+        assert site.post(path, name="orders.dlq", address="w:1", ends="0:0").status_code == status, path
+    assert audit_lines(caplog) == []
 
 
 def test_a_visitor_sees_what_the_acls_allow(guarded: Site, caplog: pytest.LogCaptureFixture) -> None:
@@ -286,7 +273,9 @@ def test_a_change_that_redis_may_have_stored_is_in_the_audit_log(caplog: pytest.
         site.text("/topics")
         with paused(server):
             assert site.post("/topics", name="orders").status_code == 503
-    assert any('"change":"POST /topics"' in each.message for each in caplog.records)
+            assert site.post("/topics/orders/delete", name="orders").status_code == 503  # it only tried to read
+    [line] = audit_lines(caplog)
+    assert (line["change"], line["topic"], "error" in line) == ("create topic", "orders", True)
 
 
 FORM = {"name": "payroll", "topic": "salaries", "plan": '[["salaries",0,1,0]]', "value": "x"}

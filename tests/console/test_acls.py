@@ -10,7 +10,7 @@ import pytest
 
 from redbroker.console import acls
 from redbroker.security.acls import AclBinding
-from tests.console.visitors import Person, acl, audit_lines, store, text_of, with_acls
+from tests.console.visitors import PASSWORDS, Person, acl, audit_lines, store, text_of, with_acls
 from tests.support.console import Site
 from tests.support.servers import Server
 
@@ -101,3 +101,16 @@ def test_an_administrator_is_warned_before_it_loses_its_own_right(site: Site) ->
     for path, warns in {removal(own): True, removal(other): False, deny + "*": True, deny + "other": False}.items():
         assert ("you cannot change users and ACLs" in Person(site, "admin").get(path).text) is warns, path
     assert "you cannot change" not in Person(site).get(deny + "*").text, "no ACL limits a super user"
+
+
+def test_only_new_acls_of_plain_names_are_added(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    store(site, acls=acl("ann", "read", topic="a"))
+    root, path = Person(site), "/access/acls/add?preview=1&topic=a&operation=read&user="
+    assert "These ACLs exist already" in text_of(root.get(f"{path}ann"))
+    assert "1 ACL will be added" in text_of(root.get(f"{path}ann&operation=write"))
+    assert root.post(f"{path}ann").status_code == 303
+    for user in ("a%00b", "a%0Ab", "User:User:root", "ann&group=a%0Ab"):
+        assert root.post(path + user).status_code == 400, user
+    assert root.post("/access/users", name="User:User:root", **PASSWORDS).status_code == 400
+    assert "add?user=User%3AUser%3Aroot" in root.get("/access/user?name=User:root").text
+    assert audit_lines(caplog) == []

@@ -150,6 +150,9 @@ def test_filters_and_pages(site: Site) -> None:
     assert shown(site, "event=login_failed") == [f"{failed} login failed"]
     between = shown(site, "from=2026-01-31+12:00:03&until=2026-01-31T13:00:04%2B01:00")
     assert between == ["bob deleted the topic t4.", "bob deleted the topic t3."]
+    store(site, Part.SECURITY, change(1, "add ACL", "root", acl="ALLOW User:ann READ on TOPIC shop.* from *"))
+    assert len(shown(site, "topic=t5*")) == 11
+    assert shown(site, "topic=shop.orders") == shown(site, "topic=sh*") == shown(site, "user=root") != []
     assert "No event fits these filters" in site.text("/audit?topic=t")
     [older] = re.findall('rel="next" href="/audit[?]([^"]*)"', site.get("/audit?user=bob").text)
     store(site, Part.CLIENTS, change(NOON_MS + 100_000, "delete topic", topic="new"))
@@ -216,12 +219,12 @@ def test_in_a_browser_times_are_local_and_names_stay_text(site: Site, valkey: Se
         tab = context.new_page()
         tab.goto("/topics/orders")
         tab.locator(".tabs").get_by_role("link", name="Audit").click()
-        tab.get_by_label("From").fill("2026-01-31 21:30")
-        tab.get_by_label("Until").fill("2026-02-01")
+        tab.get_by_label("From").fill("2026-01-31T21:30")
+        tab.get_by_label("Until").fill("2026-02-01T00:00")
         tab.get_by_role("button", name="Show").click()
         tab.wait_for_url("**/audit?topic=orders&from=2026-01-31T12%3A30*&until=2026-01-31T15%3A00*")
         assert tab.locator("#audit time").all_inner_texts() == ["2026-01-31 23:00:00.000", "2026-01-31 22:00:00.000"]
-        assert tab.get_by_label("From").input_value() == "2026-01-31 21:30:00"
+        assert tab.get_by_label("From").input_value() == "2026-01-31T21:30"
         tab.locator("#audit").get_by_role("link", name="orders").first.click()
         tab.wait_for_url("**/topics/orders")
         tab.goto("/audit")

@@ -80,3 +80,16 @@ def test_a_number_of_partitions_is_no_topic() -> None:
 def test_quotas_and_configs_need_their_own_right(fields: dict[str, str], right: Right) -> None:
     assert for_operator(fields, lambda asked, _: asked is right) == fields
     assert "77" not in str(for_operator(fields, lambda asked, _: asked is not right))
+
+
+@pytest.mark.parametrize(
+    ("fields", "seen"),
+    [
+        ({"group": "a.x", "offsets": "b.x:0=1 a.x:0=2"}, {"group": "a.x", "offsets": "b.x:0 a.x:0=2"}),
+        ({"group": "b.x", "offsets": "a.x:0=2"}, {"group": "b.x", "offsets": "a.x:0"}),
+        ({"topic": "b.x", "before": "b.x:0=2"}, {"topic": "b.x", "before": "b.x:0"}),
+        ({"topic": "b.x", "offset": "2"}, {"topic": "b.x"}),
+    ],
+)
+def test_offsets_need_describe_on_their_group_and_topic(fields: dict[str, str], seen: dict[str, str]) -> None:
+    assert for_operator(fields, describes) == seen

@@ -15,6 +15,9 @@ VALUES = [
     b'{"id": 9007199254740993, "http.status": 404, "customer": "Berlin", "7": 0}',
     '[{"customer": {"city": "KÖLN"}, "note": ""}]'.encode(),
     b'id=42 customer.city=Berlin {"id": 42}', b"\xff\x00Berlin", b"[" * 100_000, b"42", b"", None,
+    b'{"n": 12345678901234567890124, "f": 0.1}', b'{"n": 12345678901234567890123, "f": 0.10000000000000000001}',
+    b'{"a": "x", "f": NaN}', b'\xef\xbb\xbf{"a": "x", "f": 0.1}', b'{"a": "x", "b": "\\ud83d"}',
+    b'{"n": 1e99999999999999999999}',
 ]  # fmt: skip
 SEARCHES = [
     ("id", "42", [0, 1, 2]),
@@ -39,6 +42,11 @@ SEARCHES = [
     ("http.status", "404", [4]),
     ("7", "0", [4]),
     ("7", "false", []),
+    ("n", "12345678901234567890123", [13]),
+    ("f", "0.1", [12, 15]),
+    ("f", "NaN", [14]),
+    ("f", "1e99999999999999999999", []),
+    ("a", "x", [14, 15, 16]),
 ]
 """A field, its content, and the offsets that are found."""
 
@@ -52,7 +60,7 @@ def test_fields_of_all_types_and_depths(site: Site) -> None:
 
     def found(**params: str) -> list[int]:
         page = site.get("/topics/orders", params={"by": "field", "from": "start", **params}).text
-        assert "Read 12 of 12" in page, params
+        assert "Read 18 of 18" in page, params
         return [int(each) for each in re.findall(r'href="/topics/orders/messages/0/(\d+)', page)]
 
     site.run(fill)

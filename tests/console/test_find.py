@@ -12,6 +12,7 @@ from redbroker.engine.groups.offsets import Commit
 from redbroker.security.acls import Operation, ResourceType
 from tests.support.console import Site, allow, as_alice
 from tests.support.servers import wait_until
+from tests.support.transactions import begun
 
 
 async def fill(connection: Connection) -> None:
@@ -85,3 +86,11 @@ def test_an_unknown_address_has_links_to_similar_names_that_the_visitor_may_see(
         assert re.findall('<li><a href="([^"]*)"', response.text) == links, path
         assert not re.search("redbroker |UNKNOWN_|NOT_FOUND|orders2", response.text), path
     assert "`redbroker topic list`" in as_alice(guarded, "GET", "/topics/xyz").text  # a script
+
+
+def test_a_browser_gets_the_whole_sentence(site: Site) -> None:
+    site.run(lambda connection: begun(connection, "a.tx"))
+    for path, words in {
+        "/transaction?id=a.txx": "did you mean a.tx?</h1>", "/group?name=x%3B did you mean y": "x; did you mean y",
+    }.items():  # fmt: skip
+        assert words in site.get(path, headers={"Accept": "text/html,application/xhtml+xml"}).text

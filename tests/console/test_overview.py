@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import subprocess
@@ -20,6 +21,7 @@ from redbroker.console.history import History
 from redbroker.console.overview import voters_health
 from redbroker.console.problems import Master, Problem, Verdict, of_checks, of_cluster, of_groups
 from redbroker.console.rendering import HERE
+from redbroker.engine import Engine
 from redbroker.engine.cluster.workers import Workers
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.redis.checks import Finding, check_server
@@ -31,6 +33,7 @@ from tests.support.command import command
 from tests.support.console import Site, as_alice, running_console
 from tests.support.failures import paused
 from tests.support.servers import Server, wait_until
+from tests.support.waiting import until
 
 KEYS = MetaKeys("rb")
 
@@ -56,7 +59,7 @@ def test_the_worst_problem_comes_first() -> None:
         ("bad", "Redis at d:1 does not reply"),
         ("warn", "Redis at b:1 lacks 1 replica"),
         ("warn", "Writes continue, but a:2 is not in sync"),
-        ("warn", "Messages can be lost"),
+        ("warn", "Risk: a restart loses all records"),
         ("warn", "Group billing has no consumers"),
     ]
     assert found[0].effect == (
@@ -146,6 +149,8 @@ CASES: list[tuple[dict[str, Any], str, str]] = [
     ({"missing": {"w:1": 1}}, "Worker w:1 has ended", "None. Only apps"),
     ({"letters": None}, "The dead letters could not be read", "All is well"),
     ({"rows": [], "current": False}, "Topics and groups could not be read", "No group yet"),
+    ({"rows": [], "current": False}, "Topics and groups could not be read", "groups 0"),
+    ({"missing": None}, "The workers could not be read", "workers 0"),
     ({"rows": [ROW | {"lag": None, "lag_s": None, "error": "no"}]}, "The lag of group billing cannot be read", "Every"),
     ({"rows": [ROW | {"lag": 5, "lag_s": 7_200.0}]}, "Group billing is behind", "Every group"),
     ({"masters": [Master("a:1", True, limit=9, share=0.97, memory_level=2)]}, "Redis at a:1 is full", "All is well"),
@@ -198,7 +203,7 @@ async def test_findings_from_before_a_change_or_from_long_ago_are_not_shown(
 
 def test_a_team_learns_that_the_cluster_has_a_fault_but_not_where() -> None:
     with Server() as server, running_console(server.url, secret="s", acls=True) as site:
-        wait_until(lambda: "Nothing is wrong in what you may see" in as_alice(site, "GET", "/").text)
+        wait_until(lambda: "Only the operator of the cluster sees its risks" in as_alice(site, "GET", "/").text)
         with paused(server):
             page = as_alice(site, "GET", "/").text
         assert "<h1>The cluster has a fault</h1>" in page
@@ -247,3 +252,40 @@ def test_a_newcomer_copies_the_commands_and_sees_the_topic_appear(site: Site, ta
         assert app.stdout is not None
         assert app.stdout.readline() == "b'hello'\n"
         app.kill()
+
+
+async def test_a_console_that_starts_later_learns_from_a_worker_that_redis_was_emptied(valkey: Server) -> None:
+    async with Engine.open(Settings(storage_url=valkey.url, worker_timeout_ms=3_600_000)) as engine:
+        await engine.topics.create("orders", 1)
+        await engine.topics.reload()
+        await engine.workers.register("w", 1)
+        valkey.command("FLUSHALL")
+        await engine.topics.reload()
+        await engine.workers.refresh()
+        with running_console(valkey.url) as site:
+            await until(lambda: "<h1>Redis was emptied</h1>" in site.get("/").text)
+
+
+def test_workers_are_unknown_while_their_heartbeats_cannot_be_stored_and_just_afterwards() -> None:
+    with Server() as server, running_console(server.url, worker_timeout_ms=3_600_000) as site:
+        kill_a_worker(site, server)
+        for node_id in (0, 1):
+            server.command("ZADD", KEYS.beats, 1, node_id)
+        with running_console(server.url, secret="s") as of_worker:
+            assert "The workers could not be read" in as_alice(of_worker, "GET", "/").text
+        for replicas in (1, 0):
+            server.command("CONFIG", "SET", "min-replicas-to-write", replicas)
+            text = site.text("/")
+            assert "workers unknown" in text
+            assert not re.search("None. Only|Worker w:. has ended", text)
+
+
+def test_the_checks_run_again_if_a_master_has_another_fault(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    masters = [Master("a:1", True, rejects="memory")]
+    states: list[object] = []
+    monkeypatch.setattr(overview, "read_masters", lambda _: asyncio.sleep(0, masters))
+    monkeypatch.setattr(Checkup, "newest", lambda _, state, __: asyncio.sleep(0, states.append(state)))
+    site.text("/")
+    masters[0] = Master("a:1", True, rejects="replicas")
+    site.text("/")
+    assert states[0] != states[1]

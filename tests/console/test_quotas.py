@@ -57,6 +57,7 @@ def test_quotas_are_set_changed_and_removed_in_a_browser(
     assert send("Remove all", {}) == {}
     lines = [(line["change"], line["quota"], line["entity"]) for line in audit_lines(caplog)]
     assert lines[3:5] == [("remove quota", CONSUMER_BYTES, "user=ann"), ("set quota to 50", REQUEST_TIME, "user=ann")]
+    assert lines[2][0] == "set quota to 1234567"
     assert len(lines) == 8
 
 
@@ -78,6 +79,8 @@ def test_bad_input_changes_no_quota(site: Site) -> None:
     before, root = store(site, quotas=pack_quotas({(ANN, PRODUCER_BYTES): 5.0})).quotas, Person(site)
     for fields, sentence in (
         ({"produce": "1MB/s"}, "Whose quota? use “User”, “Client id”, both, or “Address”"),
+        ({"user": "a\0b", "produce": "1"}, "without control characters"),
+        ({"user": "User:User:root", "produce": "1"}, "has User: twice"),
         ({"user": "ann"}, "No quota is given"),
         ({"user": "a,b", "produce": "1"}, "“User” takes one name"),
         ({"user": "ann", "fetch": "1", "produce": "fast"}, "“Produce” takes bytes per second"),
@@ -90,3 +93,9 @@ def test_bad_input_changes_no_quota(site: Site) -> None:
     assert root.post(f"/access/quota?of={ANN.pack()}", fetch="1", produce="-1").status_code == 400
     assert root.post("/access/quota?of=7", remove="").status_code == 404
     assert store(site).quotas == before
+
+
+@pytest.mark.parametrize("value", [1_234_567.0, 0.00001, 1e-12, 1e30, 100.0])
+def test_a_form_accepts_each_amount_that_it_shows(value: float) -> None:
+    [text] = quotas.texts_of({MUTATIONS: value}).values()
+    assert quotas.value_of(ANN, MUTATIONS, text) == value

@@ -44,3 +44,7 @@ def test_retention_names_only_limits_that_apply() -> None:
         ("compact,delete", "604800000", "-1"): ["7 d", "compacted"],
     }.items():
         assert retention_of({"cleanup.policy": policy, "retention.ms": time_ms, "retention.bytes": nbytes}) == words
+
+
+def test_a_very_short_retention_is_not_zero() -> None:
+    assert retention_of({"cleanup.policy": "delete", "retention.ms": "1", "retention.bytes": "-1"}) == ["1 ms"]

@@ -98,7 +98,7 @@ for (const form of document.querySelectorAll("form[data-times]")) {
     for (const [name, value] of [...formData]) {
       const isHidden = (["time", "offset"].includes(name) && name !== start) || (name === "field" && by !== name);
       if (!value || isHidden) formData.delete(name);
-      else if (name === "time" || name === "until") formData.set(name, new Date(value).toISOString());
+      else if (form.elements[name].type === "datetime-local") formData.set(name, new Date(value).toISOString());
     }
   });
 }

@@ -30,6 +30,8 @@ TIER = "redbroker.tier"
 
 CERTIFICATE = "redbroker.certificate"
 """Not a feature of Kafka: the worker uses TLS. The level is the end of its certificate, in Unix time."""
+LOSSES = "redbroker.losses"
+"""Not a feature of Kafka: how often the worker has seen Redis lose all topics. A console may start only later."""
 
 
 def common_levels(announced: Iterable[Levels]) -> Levels:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import anyio
 import orjson
 
-from redbroker.engine.cluster.features import ANNOUNCED, CERTIFICATE, TIER, UNANNOUNCED, Levels
+from redbroker.engine.cluster.features import ANNOUNCED, CERTIFICATE, LOSSES, TIER, UNANNOUNCED, Levels
 from redbroker.engine.cluster.level import FEATURE, LEVEL, VERSIONS
 from redbroker.engine.cluster.rendezvous import Rendezvous, Worker
 from redbroker.engine.scripts import script
@@ -66,9 +66,12 @@ class Workers:
         """A checksum of the URL of the bucket for tiered topics, which this worker registers; 0 without a bucket."""
         self.certificate_ends_s: Callable[[], float] = lambda: 0
         """When the TLS certificate of this worker ends, in Unix time; 0 without TLS. The others read it."""
+        self.losses: Callable[[], int] = lambda: 0
+        """How often this process has seen Redis lose all topics. The others read it."""
         self._own: Worker | None = None
         self._replaced = False
         self._heartbeat_s = 0.0  # when Redis last replied to a heartbeat
+        self._hindered_until_s = 0.0
         self._live = Rendezvous(())
         self._live_at: dict[str, Rendezvous] = {}  # by listener
         self._leaders: dict[tuple[str, int, str | None], Worker] = {}
@@ -157,6 +160,21 @@ class Workers:
         features = ((f"{worker.host}:{worker.port}", dict(worker.features)) for worker in self.live())
         return {address: found[CERTIFICATE] for address, found in features if CERTIFICATE in found}
 
+    def saw_loss(self) -> bool:
+        """Whether this process or a live worker has seen Redis lose all topics."""
+        return bool(self.losses()) or any(LOSSES in dict(worker.features) for worker in self.live())
+
+    @property
+    def silent(self) -> bool:
+        """Whether workers are registered, but none has a recent heartbeat."""
+        return self._version == b"silent"
+
+    async def hindered(self) -> bool:
+        """Whether Redis cannot store heartbeats, or could not within `worker_timeout_ms`, as this process saw."""
+        if await self._storage.rejections():
+            self._note_hindrance()
+        return anyio.current_time() < self._hindered_until_s
+
     async def missing(self) -> dict[str, int]:
         """The workers that were killed or cannot reach Redis: their address, and the time of their last heartbeat.
 
@@ -165,8 +183,7 @@ class Workers:
         keys, live = self._keys, {f"{worker.host}:{worker.port}" for worker in self.live()}
         stored = parse_hash(await self._storage.call(keys.missing, "HGETALL", keys.missing))
         found = {address: int(seen_ms) for address, seen_ms in stored.items()}
-        if not live and not await self._storage.rejections():  # no worker has removed the last ones
-            # If Redis rejects writes, the heartbeats of live workers are missing.
+        if not live and not await self.hindered():  # no worker has removed the last ones
             registered = await self._storage.call(keys.workers, "HGETALL", keys.workers)
             for worker in _readable(registered[1::2]):
                 if seen_ms := await self._storage.call(keys.beats, "ZSCORE", keys.beats, worker.node_id):
@@ -288,12 +305,16 @@ class Workers:
                     await self.refresh()
             except (KafkaError, TimeoutError) as error:
                 log.debug("The heartbeat has failed. The last known workers stay in use: %s", error)
+                self._note_hindrance()
                 self._yield_clients()
 
     # --- private -------------------------------------------------------------------------------------------
 
+    def _note_hindrance(self) -> None:
+        self._hindered_until_s = anyio.current_time() + self._settings.worker_timeout_ms / 1000
+
     def _features(self) -> Levels:
-        more = ((TIER, self.tiered), (CERTIFICATE, int(self.certificate_ends_s())))
+        more = ((TIER, self.tiered), (CERTIFICATE, int(self.certificate_ends_s())), (LOSSES, self.losses()))
         return tuple(sorted((*ANNOUNCED, *(each for each in more if each[1]))))
 
     def _yield_clients(self) -> None:
