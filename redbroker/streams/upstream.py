@@ -42,17 +42,23 @@ class Reached:
     """How far the tasks are that send to a topic.
 
     behind        the stream time of those that have more to process, by partition
+    working       the same without those that can only get more through a circle of topics, as in a foreign-key join
     fastest_ms    the largest stream time of all
     caught_up_s   all of them have sent the results of what their topics had at this time
     """
 
     behind: dict[int, int] = field(default_factory=dict)
+    working: dict[int, int] = field(default_factory=dict)
     fastest_ms: int = -1
     caught_up_s: float = math.inf
 
-    def slowest_ms(self, but: int | None = None) -> float:
-        """The smallest time of those that have more to process, without one of them; infinite if there is none."""
-        return min((time_ms for partition, time_ms in self.behind.items() if partition != but), default=math.inf)
+    def slowest_ms(self) -> float:
+        """The smallest time of those that have more to process; infinite if there is none."""
+        return min(self.behind.values(), default=math.inf)
+
+    def slowest_other_ms(self, own: int) -> float:
+        """The time that one of them must not pass by far. It does not wait for a task that could only wait for it."""
+        return min((time_ms for partition, time_ms in self.working.items() if partition != own), default=math.inf)
 
 
 class Progress:
@@ -129,7 +135,7 @@ class Upstream:
         began_s, reached = self._now_s(), dict[str, Reached]()
         for task in [each for each in tasks if each.ahead.is_large]:
             senders = [await self._find(topic, reached) for topic in self._awaited & task.ahead.topics]
-            task.ahead.reached(min((each.slowest_ms(but=task.partition) for each in senders), default=math.inf))
+            task.ahead.reached(min((each.slowest_other_ms(task.partition) for each in senders), default=math.inf))
         for task, _ in reading:
             for topic in task.awaited:
                 await self._find(topic, reached)
@@ -172,11 +178,14 @@ class Upstream:
             self._ends([(each, number) for number in numbers for each in topics]), *replies
         )
         found, is_done = Reached(), not any(each.behind for each in before)
+        gets_more = any(reached[each.topic].behind for each in sender.sources if each.awaited)
         for number, task in enumerate(tasks):
             (sent, commit, delivered, *stored), waiting = answers[2 * number : 2 * number + 2]
             sent_ms, offsets = int(sent or -1), [int(offset or 0) for offset in stored]
             until = ends[number * len(topics) : (number + 1) * len(topics)]
-            if waiting or not is_done or not all(map(ge, offsets, until)):
+            if waiting or gets_more or not all(map(ge, offsets, until)):
+                found.working[number] = sent_ms
+            if number in found.working or not is_done:
                 found.behind[number] = sent_ms
             found.fastest_ms = max(found.fastest_ms, sent_ms)
             progress = self._progress[task.task]

@@ -145,7 +145,6 @@ async def nothing(**options: Any) -> None:
 
 async def results(case: Case) -> Results:
     """What an app puts out that runs as the case says."""
-    ahead.AHEAD_RECORDS = task.BUFFERED_RECORDS = case.most
     async with MemoryConnection(Clock(), Settings()) as connection:
         log, ensure = connection.engine.log, connection.engine.topics.ensure
         topics = {name: await ensure(name, case.partitions) for name in ("a", "b", "out")}
@@ -189,7 +188,10 @@ async def results(case: Case) -> Results:
 def test_results_are_those_of_all_records_in_the_order_of_time(case: Case) -> None:
     ends = [Event(LAST_MS, topic, partition, END) for topic in "ab" for partition in range(case.partitions)]
     expected = Counter(orjson.dumps(each).decode() for each in FLOWS[case.topology][1]([*case.events, *ends]))
-    found = asyncio.run(results(case))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ahead, "AHEAD_RECORDS", case.most)
+        patch.setattr(task, "BUFFERED_RECORDS", case.most)
+        found = asyncio.run(results(case))
     assert without_end(found) == without_end(expected)
 
 

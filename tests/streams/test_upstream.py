@@ -12,7 +12,7 @@ from typing import Any
 import orjson
 import pytest
 
-from redbroker import RedBroker, WindowedKey, tumbling
+from redbroker import Producer, RedBroker, WindowedKey, tumbling
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.keys import TaskKeys
@@ -20,6 +20,8 @@ from redbroker.engine.log.log import Append
 from redbroker.streams.ahead import AHEAD_RECORDS
 from redbroker.streams.upstream import STUCK_S, Progress, Upstream
 from redbroker.wire.records import Record, build_batch
+from tests.support.servers import Server
+from tests.support.streams import until_settled
 
 HOUR_MS = 3_600_000
 
@@ -178,3 +180,23 @@ async def test_a_task_gets_far_ahead_while_others_are_read(monkeypatch: pytest.M
         monkeypatch.setattr(t.engine.log, "bounds", sends)
         await Upstream(t.engine, "app", app.topology.subtopologies(), lambda: 0).refresh([sender, reader])
         assert sender.ahead.is_large
+
+
+async def test_a_replay_with_a_foreign_key_does_not_wait_for_itself(valkey: Server) -> None:
+    """Task 1 is at its end, but answers for it could still come, because task 0 is not. So task 0 must not wait."""
+    count = 100
+    async with Producer(valkey.url) as producer, Engine.open(Settings(storage_url=valkey.url)) as engine:
+        for name in ("cards", "owners"):
+            await engine.topics.create(name, 2, {"retention.ms": "-1"})
+        await producer.send("owners", '"Rome"', key="ann", timestamp_ms=1)
+        await producer.send("cards", '"ann"', key="early", partition=1, timestamp_ms=2)
+        for number in range(count):
+            await producer.send("cards", '"ann"', key=str(number), partition=0, timestamp_ms=10 + number)
+    app = RedBroker(valkey.url, application_id="app")
+    cities = app.table("cards").join(app.table("owners"), lambda _, city: city, on=lambda owner: owner)
+    cities.group_by(lambda city: city).count(store="counts")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("redbroker.streams.ahead.AHEAD_RECORDS", 4)
+        async with app, asyncio.timeout(30):
+            await until_settled(app)
+            assert await app.query("counts").get("Rome") == count + 1
