@@ -46,6 +46,13 @@ def pytest_collection() -> Iterator[None]:
         gc.set_threshold(20_000)
 
 
+@pytest.fixture(scope="module", autouse=True)
+def collected() -> Iterator[None]:
+    """End the Kafka clients that a module has left. Otherwise they connect to ports that later tests may use."""
+    yield
+    gc.collect()
+
+
 class ByFile(LoadFileScheduling):
     """Gives each process whole files, and whole folders if their tests share a program that starts slowly."""
 

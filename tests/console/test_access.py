@@ -292,8 +292,12 @@ def test_without_rights_no_page_has_a_name_and_no_change_is_possible(guarded: Si
         if "salaries" not in path:
             assert not re.search("salaries|payroll", response.text), path
     for path in ("/", "/topics", "/groups", "/dead-letters"):
-        text = guarded.get(path, headers=mallory).text
-        assert re.search("what you may see|that you may (see|read)", text), "an empty list is no empty cluster"
+        wait_until(  # before the first sample, the overview knows nothing
+            lambda path=path: re.search(
+                "what you may see|that you may (see|read)", guarded.get(path, headers=mallory).text
+            ),
+            what="an empty list is no empty cluster",
+        )
 
 
 def test_a_read_only_console_changes_nothing(valkey: Server) -> None:
