@@ -392,6 +392,7 @@ MEASURES: dict[str, Measure] = {
         ),
         Measure("command_alone", "the slowest command without a server: version, help, size", "ms", at_most=200),
         Measure("command_storage", "the slowest command: topic list, lag, consume, produce", "ms", at_most=400),
+        Measure("command_login", "the same through the Kafka port, with TLS and SCRAM", "ms", at_most=400),
         Measure("idle_memory", "idle broker process, resident", "MB", 1, at_most=80),
         Measure("idle_memory_all", "idle broker and storage, resident", "MB", 1, kafka_at_most=0.15),
     )

@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from tempfile import NamedTemporaryFile
 from typing import Any
 
 from bench.clients import PARTITIONS
@@ -406,11 +407,16 @@ def commands(contender: Contender, sizes: Sizes) -> Samples:
         return statistics.median(times) * 1e3
 
     alone = ("version", "--help", "topic --help", "size --per-day 5GB --keep 7d")
-    stored = ("topic create calls --if-not-exists", "topic list", "lag", "produce calls", "consume calls")
-    with contender.storage() as running:
+    name = f"{TOPICS}calls"
+    calls = (f"topic create {name} --if-not-exists", "topic list", "lag", f"produce {name}", f"consume {name}")
+    with contender.storage() as storage, guarded(SECURE, storage) as (worker, client), NamedTemporaryFile("w") as file:
+        print(client["sasl.password"], file=file, flush=True)
+        login = f"--user {client['sasl.username']} --password-file {file.name} --ca-file {client['ssl.ca.location']}"
+        login += f" --bootstrap-server {worker.bootstrap}"
         return {
             "command_alone": Sample(max(map(median_ms, alone))),
-            "command_storage": Sample(max(median_ms(f"{line} --storage {running.storage_url}") for line in stored)),
+            "command_storage": Sample(max(median_ms(f"{line} --storage {storage.storage_url}") for line in calls)),
+            "command_login": Sample(max(median_ms(f"{login} {line}") for line in calls)),
         }
 
 
@@ -467,7 +473,7 @@ BESIDE = (BASELINE, KAFKA, "valkey", "dev")
 STORAGES = ("valkey", "redis")
 WORKLOADS = (
     Workload(start, ("start", "idle_memory", "idle_memory_all"), warm=False),
-    Workload(commands, ("command_alone", "command_storage"), ("valkey",), warm=False),
+    Workload(commands, ("command_alone", "command_storage", "command_login"), ("valkey",), warm=False),
     Workload(bulk_1k, ("produce_1k", "consume_1k")),
     Workload(bulk_100, ("produce_100", "consume_100")),
     Workload(bulk_idempotent, ("produce_idempotent",), BESIDE),

@@ -23,6 +23,7 @@ from redbroker.cli.output import print_json, progress
 from redbroker.cli.running import cluster_settings, connection_for, port_for, run
 from redbroker.cli.shared import Format, FormatOption, StorageOption, pairs
 from redbroker.errors import ErrorCode, KafkaError, UsageError
+from redbroker.operations.clusters import DELIVERY_TIMEOUT_MS
 from redbroker.operations.moments import moment_text
 from redbroker.operations.wording import age, counted
 
@@ -126,7 +127,6 @@ async def producer_for(settings: Settings, acks: str, codec: str) -> AsyncIterat
             yield port.topics, PortProducer(port, acks=acks, codec=codec)
         return
     from redbroker.client.producer.producer import Producer
-    from redbroker.operations.senders import DELIVERY_TIMEOUT_MS
 
     config = {"acks": acks, "compression": codec, "delivery_timeout_ms": DELIVERY_TIMEOUT_MS}
     async with connection_for(settings) as connection, Producer(connection, config) as producer:

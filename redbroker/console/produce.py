@@ -20,7 +20,7 @@ from redbroker.console.message import PATH, message_at, place_of
 from redbroker.console.rendering import page
 from redbroker.console.values import CONTROLS, shown
 from redbroker.errors import KafkaError, UsageError
-from redbroker.operations.senders import DELIVERY_TIMEOUT_MS
+from redbroker.operations.clusters import DELIVERY_TIMEOUT_MS
 from redbroker.wire.record_set import Record
 
 if TYPE_CHECKING:

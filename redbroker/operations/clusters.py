@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 Cluster: TypeAlias = "Engine | Port"
 """`Port` has those parts of the engine that commands use for topics, records and groups, under the same names."""
+DELIVERY_TIMEOUT_MS = 30_000
+"""For so long, commands and the console try to store a record in Redis."""
 
 
 def is_port(cluster: object) -> TypeIs[Port]:

@@ -14,6 +14,7 @@ from redbroker.client.producer.producer import Producer
 from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges, save_resent, take_resending
 from redbroker.engine.shares.delayed import new_id
 from redbroker.errors import ErrorCode, KafkaError
+from redbroker.operations.clusters import DELIVERY_TIMEOUT_MS
 from redbroker.wire.records import build_batch
 
 if TYPE_CHECKING:
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
     from redbroker.engine.cluster.topic import Topic
     from redbroker.operations.dead_letters import Letter
 
-DELIVERY_TIMEOUT_MS = 30_000
 TAKEN = "an unfinished job has the same unique text"
 
 
