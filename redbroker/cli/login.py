@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     from redbroker.config import Settings
 
 SERVER = "--bootstrap-server"
+SEARCHES = ("--grep", "-g", "--key")
+"""Any text can follow these options."""
 TERMINAL = "/dev/tty"
 """Standard input can have the records."""
 PASSWORD_BYTES_MAX = 65_536
@@ -36,7 +38,7 @@ def with_server_first(words: list[str]) -> list[str]:
         end = at + (1 if "=" in word else 2)
         if word == "--":
             break
-        if word.partition("=")[0] == SERVER and end <= len(words):
+        if word.partition("=")[0] == SERVER and end <= len(words) and not (at and words[at - 1] in SEARCHES):
             return [*words[at:end], *words[:at], *words[end:]]
     return words
 

@@ -86,6 +86,8 @@ def test_the_server_may_follow_the_command_and_a_pipe_is_read_once(teams: Teams)
     alice = Commands(("--user", "alice", "--password-file", f"/dev/fd/{reading}"))
     alice.out(f"topic delete --bootstrap-server sasl_plaintext://{teams.servers.addresses['sasl_plaintext']} a.old -y")
     os.close(reading)
+    teams.redis.out("produce logs --file", teams.file("lines", "other\ntool --bootstrap-server x\n"))
+    assert teams.redis.out("consume logs --grep --bootstrap-server") == "tool --bootstrap-server x\n"
 
 
 @pytest.mark.parametrize("line", ["queue list", "streams list", "doctor", "config", "topic copy a b", "tier status"])
