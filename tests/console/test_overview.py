@@ -266,7 +266,10 @@ async def test_a_console_that_starts_later_learns_from_a_worker_that_redis_was_e
             await until(lambda: "<h1>Redis was emptied</h1>" in site.get("/").text)
 
 
-def test_workers_are_unknown_while_their_heartbeats_cannot_be_stored_and_just_afterwards() -> None:
+def test_workers_are_unknown_while_their_heartbeats_cannot_be_stored_and_just_afterwards(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(overview, "WAIT_S", 30)  # a page that gives up does not see that Redis rejects writes
     with Server() as server, running_console(server.url, worker_timeout_ms=3_600_000) as site:
         kill_a_worker(site, server)
         for node_id in (0, 1):
