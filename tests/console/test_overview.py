@@ -272,6 +272,7 @@ def test_workers_are_unknown_while_their_heartbeats_cannot_be_stored_and_just_af
     monkeypatch.setattr(overview, "WAIT_S", 30)  # a page that gives up does not see that Redis rejects writes
     with Server() as server, running_console(server.url, worker_timeout_ms=3_600_000) as site:
         kill_a_worker(site, server)
+        wait_until(lambda: "workers 2 of 3" in site.text("/"))  # it has figures only when it has seen the topic
         for node_id in (0, 1):
             server.command("ZADD", KEYS.beats, 1, node_id)
         with running_console(server.url, secret="s") as of_worker:
