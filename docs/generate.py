@@ -11,7 +11,7 @@ from redbroker.config import Settings
 from redbroker.kafka_configs.tables import RULES
 
 DOCS = Path(__file__).parent
-
+BY_HAND = "<!-- `make docs` generates what stands above this line, and keeps what follows. -->\n"
 
 FIRST = ("storage_url", "host", "port", "advertise", "allow_anonymous", "http_port", "http_host", "log_level")
 """Settings that most workers need."""
@@ -78,9 +78,15 @@ def toml(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
+def protocol_page() -> str:
+    """docs/protocol.md: the tables of APIs, and the sections that the page has after `BY_HAND`."""
+    _, kept = (DOCS / "protocol.md").read_text().split(BY_HAND)
+    return f"{table()}\n{BY_HAND}{kept}"
+
+
 PAGES = {
     "settings.md": settings_page,
-    "protocol.md": table,
+    "protocol.md": protocol_page,
     "../redbroker/broker/api_index.py": index,
     "sdk-settings.md": sdk_settings.page,
     "../redbroker/client/keywords.py": sdk_settings.module,

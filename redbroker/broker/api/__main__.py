@@ -7,7 +7,7 @@ from redbroker.broker.api import Api, load
 HEAD = """\
 # Kafka APIs
 
-These are the APIs that a worker implements. `make docs` generates this page from the code.
+These are the APIs that a worker implements. `make docs` generates the tables from the code.
 
 - **versions**: in brackets are those that ApiVersions advertises, if they differ. Some clients use the lowest one to
   detect features, so there are a few that do not work.
@@ -41,7 +41,7 @@ INDEX: Mapping[int, Entry] = {
 
 
 def table() -> str:
-    """Return the text of docs/protocol.md."""
+    """Return the generated part of docs/protocol.md."""
     return HEAD + "".join(row(api) for _, api in sorted(load().items()))
 
 
