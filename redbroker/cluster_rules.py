@@ -145,6 +145,28 @@ class ClusterRules:
         False, description="Whether dead letters contain the original key and value, or only headers."
     )
 
+    # --- streams groups (KIP-1071) ----------------------------------------------------------------------------
+    group_streams_heartbeat_interval_ms: int = field(
+        5_000, ge=100, description="Heartbeat interval of a member that has all its tasks."
+    )
+    group_streams_session_timeout_ms: int = field(
+        45_000, ge=500, description="A member without a heartbeat for this long is removed from its group."
+    )
+    group_streams_assignment_interval_ms: int = field(
+        1_000,
+        ge=0,
+        description="Minimum time between two assignments of a group. Changes in between are assigned together.",
+    )
+    group_streams_initial_rebalance_delay_ms: int = field(
+        3_000, ge=0, description="How long the first assignment of an empty group waits for more members."
+    )
+    group_streams_num_standby_replicas: int = field(
+        0, ge=0, le=2, description="Standby copies of each task that has state."
+    )
+    group_streams_rack_aware_assignment_tags: str = field(
+        "", description="Client tags, with commas between them. A member that lacks one gets a warning."
+    )
+
     # --- groups -----------------------------------------------------------------------------------------------
     group_min_session_timeout_ms: int = field(
         6_000, ge=1, description="Minimum session timeout of a classic member (group.min.session.timeout.ms)."

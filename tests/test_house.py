@@ -154,7 +154,8 @@ def test_only_workers_read_the_settings_of_workers() -> None:
     code = "\n".join(path.read_text() for path in files if path.parent.name != "tier")  # only workers copy
     shared = Settings.model_fields.keys() & set(re.findall(r"settings\.(\w+)", code))
     assert not shared & WORKERS_ONLY
-    unseen = {"message_bytes_max", "group_share_heartbeat_interval_ms"}  # the default for topics; read by `settings_of`
+    # The default for topics, and what handlers read by `settings_of`:
+    unseen = {"message_bytes_max", "group_share_heartbeat_interval_ms", "group_streams_heartbeat_interval_ms"}
     assert Settings.model_fields.keys() - shared - WORKERS_ONLY - COMMANDS_ONLY <= unseen
 
 

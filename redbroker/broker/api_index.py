@@ -70,6 +70,8 @@ INDEX: Mapping[int, Entry] = {
     77: Entry("share_group_describe", 1, 1),
     78: Entry("share_fetch", 1, 2),
     79: Entry("share_acknowledge", 1, 2),
+    88: Entry("streams_group_heartbeat", 0, 1),
+    89: Entry("streams_group_describe", 0, 1),
     90: Entry("describe_share_group_offsets", 0, 1),
     91: Entry("alter_share_group_offsets", 0, 0),
     92: Entry("delete_share_group_offsets", 0, 0),

@@ -86,6 +86,12 @@ class ConnectionSettings(ClientSettings, total=False):
     group_share_dlq_prefix: str
     group_share_dlq_create: bool
     group_share_dlq_copy_records: bool
+    group_streams_heartbeat_interval_ms: int
+    group_streams_session_timeout_ms: int
+    group_streams_assignment_interval_ms: int
+    group_streams_initial_rebalance_delay_ms: int
+    group_streams_num_standby_replicas: int
+    group_streams_rack_aware_assignment_tags: str
     group_min_session_timeout_ms: int
     group_max_session_timeout_ms: int
     group_initial_rebalance_delay_ms: int | None

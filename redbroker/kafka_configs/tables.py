@@ -211,6 +211,9 @@ GROUP_LIMITS: Mapping[str, tuple[int, int]] = {
     "share.partition.max.record.locks": (100, 10_000),
     "share.record.lock.duration.ms": (1_000, HOUR_MS),
     "share.session.timeout.ms": (45_000, 60_000),
+    "streams.assignment.interval.ms": (0, 15_000),
+    "streams.heartbeat.interval.ms": (5_000, 15_000),
+    "streams.session.timeout.ms": (45_000, 60_000),
 }
 """Minimum and maximum of group configs. In Kafka, broker configs can change them. Those of locks and deliveries are the
 widest that Kafka allows, because jobs can take longer than its default of a minute."""
@@ -270,6 +273,18 @@ OWN_DYNAMIC: Mapping[str, Config] = {
               "How long a member can handle a record before others receive it."),
         _rule("group.share.session.timeout.ms", "group_share_session_timeout_ms", INT, 45_000,
               "Session timeout of share groups."),
+        _rule("group.streams.assignment.interval.ms", "group_streams_assignment_interval_ms", INT, 1_000,
+              "Minimum time between two assignments of a streams group."),
+        _rule("group.streams.heartbeat.interval.ms", "group_streams_heartbeat_interval_ms", INT, 5_000,
+              "Heartbeat interval of streams groups."),
+        _rule("group.streams.initial.rebalance.delay.ms", "group_streams_initial_rebalance_delay_ms", INT, 3_000,
+              "How long the first assignment of a streams group waits for more members."),
+        _rule("group.streams.num.standby.replicas", "group_streams_num_standby_replicas", INT, 0,
+              "Standby copies of each task of a streams group."),
+        _rule("group.streams.rack.aware.assignment.tags", "group_streams_rack_aware_assignment_tags", LIST, "",
+              "Client tags that members of streams groups should have."),
+        _rule("group.streams.session.timeout.ms", "group_streams_session_timeout_ms", INT, 45_000,
+              "Session timeout of streams groups."),
         _rule("log.retention.check.interval.ms", "retention_check_ms", LONG, 300_000,
               "How often batches older than retention.ms are deleted."),
         _rule("num.partitions", "num_partitions", INT, 1, "Partitions of a new topic if no number is requested."),
@@ -332,6 +347,7 @@ BROKER_CONFIGS: Mapping[str, Config] = {
         _broker("group.share.assignors", LIST, "simple", "Assignor of share groups."),
         _broker("group.share.max.size", INT, 200, "Maximum number of members of a share group.",
                 "group_share_max_size"),
+        _broker("group.streams.assignors", LIST, "sticky", "Assignor of streams groups."),
         _broker("listener.security.protocol.map", STRING, "PLAINTEXT:PLAINTEXT", "Security protocol of each listener."),
         _broker("listeners", LIST, "PLAINTEXT://:9092", "Addresses that this worker listens on."),
         _broker("log.cleaner.backoff.ms", LONG, 15_000, "How often a worker looks for topics to compact.",
@@ -399,8 +415,6 @@ def _group(
     return Config(name, type_, str(default), documentation, checked, named, broker.setting if broker else setting)
 
 
-_STREAMS = " No effect: RedBroker has no streams groups."
-
 GROUP_CONFIGS: Mapping[str, Config] = {
     config.name: config
     for config in (
@@ -442,20 +456,20 @@ GROUP_CONFIGS: Mapping[str, Config] = {
                "Whether a member can extend the time to handle a record.", setting="group_share_renewals"),
         _group("share.session.timeout.ms", INT, 45_000, None,
                "A member without a heartbeat for this long is removed.", "group.share.session.timeout.ms"),
-        _group("streams.assignment.interval.ms", INT, 1_000, whole(0, 15_000),
-               "Minimum time between two assignments." + _STREAMS, "group.streams.assignment.interval.ms"),
-        _group("streams.assignor.name", STRING, "sticky", one_of("sticky"), "Assignor of tasks." + _STREAMS,
+        _group("streams.assignment.interval.ms", INT, 1_000, None,
+               "Minimum time between two assignments.", "group.streams.assignment.interval.ms"),
+        _group("streams.assignor.name", STRING, "sticky", one_of("sticky"), "Assignor of tasks.",
                "group.streams.assignors"),
-        _group("streams.heartbeat.interval.ms", INT, 5_000, whole(5_000, 15_000), "Heartbeat interval." + _STREAMS,
+        _group("streams.heartbeat.interval.ms", INT, 5_000, None, "Heartbeat interval of the members.",
                "group.streams.heartbeat.interval.ms"),
         _group("streams.initial.rebalance.delay.ms", INT, 3_000, integer(INT, 0),
-               "How long the first assignment waits for more members." + _STREAMS,
+               "How long the first assignment waits for more members.",
                "group.streams.initial.rebalance.delay.ms"),
-        _group("streams.num.standby.replicas", INT, 0, whole(0, 2), "Standby copies of each task." + _STREAMS,
+        _group("streams.num.standby.replicas", INT, 0, whole(0, 2), "Standby copies of each task.",
                "group.streams.num.standby.replicas"),
-        _group("streams.rack.aware.assignment.tags", LIST, "", any_text, "Tags that spread standby tasks." + _STREAMS,
+        _group("streams.rack.aware.assignment.tags", LIST, "", any_text, "Client tags that members should have.",
                "group.streams.rack.aware.assignment.tags"),
-        _group("streams.session.timeout.ms", INT, 45_000, whole(45_000, 60_000), "Session timeout." + _STREAMS,
-               "group.streams.session.timeout.ms"),
+        _group("streams.session.timeout.ms", INT, 45_000, None,
+               "A member without a heartbeat for this long is removed.", "group.streams.session.timeout.ms"),
     )
 }  # fmt: skip

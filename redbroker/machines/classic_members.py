@@ -24,8 +24,9 @@ from redbroker.machines.classic_group import (
     rebalance_timeout,
     weight,
 )
-from redbroker.machines.consumer_group import ConsumerGroup, ConsumerHeartbeat, assign_if_due, reconcile
+from redbroker.machines.consumer_group import ConsumerGroup, assign_if_due, reconcile
 from redbroker.machines.group import CONSUMER_PROTOCOL, GroupContext, Step
+from redbroker.machines.members import find_member
 from redbroker.machines.reconciliation import UNREVOKED, ClassicClient, Member
 from redbroker.machines.subscriptions import with_ids
 
@@ -51,7 +52,7 @@ def join(group: ConsumerGroup, event: JoinGroup, now_ms: int, settings: Settings
         return Step(group, JoinGroupResponse(ErrorCode.MEMBER_ID_REQUIRED, event.new_member_id))
     member_id = event.member_id or event.new_member_id
     if event.member_id and event.instance_id is not None:
-        find_member(group, event.member_id, event.instance_id)
+        find_member(group.members, event.member_id, event.instance_id)
     if static is not None and static.id != member_id:
         group, member = consumer_group.replace_static(group, static, member_id)
     else:
@@ -138,7 +139,7 @@ def leave(group: ConsumerGroup, event: LeaveGroup, now_ms: int, settings: Settin
         static = group.static(leaver.instance_id)
         try:
             member_id = leaver.member_id or (static.id if static else "")
-            gone.append(find_member(group, member_id, leaver.instance_id).id)
+            gone.append(find_member(group.members, member_id, leaver.instance_id).id)
             errors.append(ErrorCode.NONE)
         except KafkaError as error:
             errors.append(error.code)
@@ -147,15 +148,10 @@ def leave(group: ConsumerGroup, event: LeaveGroup, now_ms: int, settings: Settin
 
 def classic_member(group: ConsumerGroup, member_id: str, instance_id: str | None) -> tuple[Member, ClassicClient]:
     """A member that uses the classic protocol. Raises an error for any other."""
-    member = find_member(group, member_id, instance_id)
+    member = find_member(group.members, member_id, instance_id)
     if member.classic is None:
         raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, f"{member_id!r} does not use the classic protocol.")
     return member, member.classic
-
-
-def find_member(group: ConsumerGroup, member_id: str, instance_id: str | None) -> Member:
-    """The member with these ids. Raises an error if there is none."""
-    return consumer_group.find_member(group, ConsumerHeartbeat(member_id, 0, instance_id))
 
 
 def update_rejoin_deadline(group: ConsumerGroup, member: Member, now_ms: int) -> Member:

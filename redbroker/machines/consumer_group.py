@@ -38,6 +38,7 @@ from redbroker.machines.assigned_group import (
 )
 from redbroker.machines.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, NONE, Partitions, preferred
 from redbroker.machines.group import CONSUMER_PROTOCOL, Expire, GroupContext, Refresh, Session, Step, Tick
+from redbroker.machines.members import check_deadlines, find_member, static_member
 from redbroker.machines.reconciliation import (
     LEAVE_STATIC,
     STABLE,
@@ -51,10 +52,6 @@ from redbroker.machines.subscriptions import matcher
 
 if TYPE_CHECKING:
     from redbroker.config import Settings
-
-
-OVERDUE_MS = 5_000
-"""If a deadline is overdue by more than this, Redis or all workers were down: it begins again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,9 +146,7 @@ class ConsumerGroup(AssignedGroup):
 
     def static(self, instance_id: str | None) -> Member | None:
         """The member with this group.instance.id."""
-        if instance_id is None:
-            return None
-        return next((each for each in self.members.values() if each.instance_id == instance_id), None)
+        return static_member(self.members, instance_id)
 
     def to_json(self) -> dict[str, Any]:
         """The stored value."""
@@ -234,7 +229,7 @@ def replace_static(group: ConsumerGroup, static: Member, member_id: str) -> tupl
 
 def current_member(group: ConsumerGroup, event: ConsumerHeartbeat) -> Member:
     """The member that sent a heartbeat. Raises an error if its ids or its epoch are wrong."""
-    member = find_member(group, event)
+    member = find_member(group.members, event.member_id, event.instance_id)
     if event.member_epoch == member.epoch:
         return member
     lost_response = event.member_epoch == member.previous_epoch and event.member_epoch < member.epoch
@@ -245,20 +240,6 @@ def current_member(group: ConsumerGroup, event: ConsumerHeartbeat) -> Member:
         f"Member {member.id} has epoch {member.epoch}, not {event.member_epoch}."
         " It must revoke its partitions and join again.",
     )
-
-
-def find_member(group: ConsumerGroup, event: ConsumerHeartbeat) -> Member:
-    """The member by its group.instance.id, if the event has one, or else by its id."""
-    if event.instance_id is None:
-        if member := group.members.get(event.member_id):
-            return member
-        raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, f"{event.member_id!r} is not a member of the group.")
-    static = group.static(event.instance_id)
-    if static is None:
-        raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, f"{event.instance_id!r} is not a static member of the group.")
-    if static.id != event.member_id:
-        raise KafkaError(ErrorCode.FENCED_INSTANCE_ID, f"{event.instance_id!r} belongs to member {static.id} now.")
-    return static
 
 
 def heartbeat(
@@ -321,7 +302,7 @@ def updated_member(member: Member, event: ConsumerHeartbeat) -> Member:
 
 def leave(group: ConsumerGroup, event: ConsumerHeartbeat) -> Step:
     """A member leaves. A static member that leaves temporarily keeps its partitions until its session expires."""
-    member = find_member(group, event)
+    member = find_member(group.members, event.member_id, event.instance_id)
     response = HeartbeatResponse(member.id, event.member_epoch)
     if event.member_epoch == LEAVE_STATIC and member.instance_id is not None:
         away = replace(member, epoch=LEAVE_STATIC, revoking=NONE, revoke_by_ms=None, state=STABLE)
@@ -334,12 +315,8 @@ def leave(group: ConsumerGroup, event: ConsumerHeartbeat) -> Step:
 
 def apply_deadlines(group: ConsumerGroup, now_ms: int) -> ConsumerGroup:
     """Remove members that missed a deadline. If no worker checked it, the deadline begins again."""
-    late = {each.id: now_ms - min(each.deadlines) for each in group.members.values() if each.deadlines}
-    unchecked = [group.members[member_id] for member_id, late_ms in late.items() if late_ms > OVERDUE_MS]
-    if unchecked:
-        again = {each.id: each.not_before(now_ms + each.rebalance_timeout_ms) for each in unchecked}
-        group = replace(group, members={**group.members, **again})
-    return remove_members(group, {member_id for member_id, late_ms in late.items() if 0 <= late_ms <= OVERDUE_MS})
+    missed, unchecked = check_deadlines(group.members, now_ms)
+    return remove_members(replace(group, members={**group.members, **unchecked}) if unchecked else group, missed)
 
 
 def assign_if_due(result: Step, now_ms: int) -> Step:

@@ -16,6 +16,9 @@ from redbroker.machines.subscriptions import Catalogue, Visible
 
 CONSUMER_PROTOCOL = "consumer"
 """The protocol type of consumers. Other clients of classic groups, as Kafka Connect, have their own."""
+STREAMS_PROTOCOL = "streams"
+READING_PROTOCOLS = (CONSUMER_PROTOCOL, STREAMS_PROTOCOL)
+"""The protocol types of groups that know which topics their members read."""
 
 
 class Session(NamedTuple):
@@ -87,7 +90,7 @@ class Group(Protocol):
 
     @property
     def type(self) -> str:
-        """`classic` or `consumer`."""
+        """`classic`, `consumer`, `share` or `streams`."""
 
     @property
     def state(self) -> str:

@@ -16,7 +16,7 @@ from redbroker.machines.group import Expire, Refresh, Session, Step, Tick
 
 @dataclass(frozen=True, slots=True)
 class LaterGroup:
-    """The group. `unknown` names what this version does not know: "the type streams"."""
+    """The group. `unknown` names what this version does not know: "the type connect"."""
 
     type: str
     unknown: str

@@ -47,6 +47,8 @@ from redbroker.config import Settings
 from redbroker.engine.log.log import Append
 from redbroker.errors import ErrorCode
 from redbroker.machines.share_group import ShareHeartbeat
+from redbroker.machines.streams.heartbeat import StreamsHeartbeat
+from redbroker.machines.streams.topology import Subtopology, Topology
 from redbroker.security.acls import AclBinding, PatternType, Permission
 from tests.support.memberships import Membership, joined
 from tests.support.raw import RawEngine
@@ -85,7 +87,7 @@ async def secured(worker: DirectWorker) -> DirectWorker:
 
 @pytest.fixture
 async def values(worker: DirectWorker) -> dict[str, Any]:
-    """An existing topic, a consumer group that reads it, and a share group `jobs`."""
+    """An existing topic, a consumer group that reads it, a share group `jobs` and a streams group `counts`."""
     topic = await worker.topic("orders")
     joined = await worker.send(
         heartbeat.API, 1, group_id="readers", member_id="m", subscribed_topic_names=["orders"],
@@ -93,6 +95,8 @@ async def values(worker: DirectWorker) -> dict[str, Any]:
     )  # fmt: skip
     assert joined.error_code == ErrorCode.NONE
     await worker.engine.groups.share_heartbeat("jobs", ShareHeartbeat("m", 0, topics=("orders",)))
+    topology = Topology(0, (Subtopology("0", ("orders",)),))
+    await worker.engine.groups.streams_heartbeat("counts", StreamsHeartbeat("m", 0, topology=topology))
     worker.broker.share_sessions.begin("readers", "readers", worker.connection)
     return VALUES | {"topic": "orders", "id": topic.id, "group": "readers"}
 
@@ -151,6 +155,7 @@ OTHER_RIGHTS = [
     for api in APIS.values()
     for right in api.resource_rights[not api.request_right :]
     if (api.name, right) != ("DescribeTransactions", Right.DESCRIBE_TOPIC)  # omits topics instead
+    and (api.name, right) != ("StreamsGroupHeartbeat", Right.CREATE_TOPIC)  # has a status instead
 ]
 VERSIONS = {("AddPartitionsToTxn", Right.WRITE_TOPIC): add_partitions_to_txn.BATCHED_SINCE - 1}
 """Versions that require the right, if the newest one does not."""
@@ -168,6 +173,7 @@ REQUESTS: dict[tuple[str, Right], dict[str, Any]] = {
     ("Report", Right.DESCRIBE_GROUP): {"report": "group.lag"},
     ("Report", Right.DESCRIBE_TRANSACTIONAL_ID): {"report": "transaction.snapshot"},
     ("ShareGroupDescribe", Right.DESCRIBE_TOPIC): {"group": "jobs"},
+    ("StreamsGroupDescribe", Right.DESCRIBE_TOPIC): {"group": "counts"},
     ("ShareFetch", Right.READ_TOPIC): {"acknowledgement_batches": [], "max_records": 1, "max_bytes": 1},
     ("ShareAcknowledge", Right.READ_TOPIC): {"share_session_epoch": 1},
     ("InitProducerId", Right.WRITE_TRANSACTIONAL_ID): {"transactional_id": "payments"},

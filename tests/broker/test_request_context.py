@@ -14,6 +14,7 @@ from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.wire.primitives import NULL_UUID
 from redbroker.wire.schema import Struct
 from tests.support.requests import error_codes
+from tests.support.streams_groups import Changelog, Subtopology, joining
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker
 
@@ -40,7 +41,7 @@ def made(struct: Struct, value: dict[str, Any]) -> dict[str, Any]:
     """The fields of a request from plain dicts and lists. What this API does not have is omitted."""
     return {
         field.name: [field.struct.cls(**made(field.struct, each)) for each in value[field.name]]
-        if field.struct is not None and value[field.name]
+        if field.struct is not None and isinstance(value[field.name], list)
         else value[field.name]
         for field in struct.fields
         if field.name in value
@@ -86,6 +87,8 @@ async def test_every_change_has_a_line(alice: Alice) -> None:
     wanted = {"topics": [{"name": "auto", "topic_id": NULL_UUID}], "allow_auto_topic_creation": True}
     assert await alice("Metadata", **wanted) == "create topic auto 2"
     assert not await alice("Metadata", **wanted)
+    join = joining(Subtopology("0", ["orders"], state_changelog_topics=[Changelog("counts-changelog")]))
+    assert await alice("StreamsGroupHeartbeat", **join) == "create topic counts-changelog 1"
     more = [{"name": "orders", "count": 2, "assignments": None}]
     assert not await alice("CreatePartitions", topics=more, validate_only=True)
     assert await alice("CreatePartitions", topics=more) == "add partitions orders 2"

@@ -21,12 +21,12 @@ MAPS = {
     "members": OBJECTS, "stores": OBJECTS,
     **dict.fromkeys(
         ("assigned", "configs", "in_sync", "later", "matches", "partitions", "pending", "redis_elections", "revoking",
-         "starts", "target", "topics", "voters"), VALUES,
+         "starts", "tags", "target", "topics", "voters"), VALUES,
     ),
 }  # fmt: skip
 """Objects whose keys are names, not fields, and what they contain."""
-TUPLES = {"before", "marker", "producer"}
-ROWS = {"events", "later", "protocols", "slots"}
+TUPLES = {"before", "endpoint", "marker", "producer"}
+ROWS = {"end_offsets", "events", "later", "protocols", "since", "slots"}
 """Lists of tuples. So is the object `topics` of a group."""
 
 

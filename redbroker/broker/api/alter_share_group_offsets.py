@@ -16,7 +16,7 @@ from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
-from redbroker.broker.requests.groups import require_share_groups
+from redbroker.broker.requests.groups import require_group_type
 from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.engine.cluster.changes import places
 from redbroker.engine.cluster.topic import Topic
@@ -61,7 +61,7 @@ TopicResult, PartitionResult = API.response.struct("responses"), API.response.st
 
 @API
 async def alter_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
-    require_share_groups(ctx)
+    require_group_type(ctx, "share")
     check_group_id(request.group_id)
     response = Response()
     offsets: dict[tuple[Topic, int], int] = {}

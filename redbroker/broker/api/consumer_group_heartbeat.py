@@ -24,12 +24,11 @@ from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.group_descriptions import assignment_of
+from redbroker.broker.requests.groups import invalid_ids
 from redbroker.config import Settings
-from redbroker.engine.groups.errors import check_group_id
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.assignors import Partitions
 from redbroker.machines.consumer_group import ConsumerHeartbeat
-from redbroker.machines.reconciliation import LEAVE_STATIC
 
 API = api(
     key=68,
@@ -70,8 +69,6 @@ API = api(
 Response = API.Response
 
 CLIENT_CREATES_ID_SINCE = 1
-NAME_CHARACTERS_MAX = 4_096
-"""The longest member id, instance id and rack id. Redis stores them with the group."""
 
 
 @API
@@ -92,26 +89,13 @@ async def consumer_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
 def invalid_field(request: Any, version: int, settings: Settings) -> str | None:
     """Return an error message if a field of the request is invalid."""
     epoch = request.member_epoch
-    names = (request.member_id, request.instance_id, request.rack_id)
-    try:
-        check_group_id(request.group_id)
-    except KafkaError as error:
-        return error.message
-    if request.instance_id == "" or request.rack_id == "":
-        return "An instance id or a rack id must be null or not empty."
-    if any(name is not None and (len(name) > NAME_CHARACTERS_MAX or "\0" in name) for name in names):
-        return f"Member, instance and rack ids must have at most {NAME_CHARACTERS_MAX} characters, and no NUL."
+    if message := invalid_ids(request):
+        return message
     if not request.member_id and (version >= CLIENT_CREATES_ID_SINCE or epoch != 0):
         return "The member id is missing."
     if sum(map(len, request.subscribed_topic_names or ())) > settings.group_member_bytes_max:
         return "The topic names exceed group_member_bytes_max."
-    if epoch == 0:
-        return invalid_join(request)
-    if epoch == LEAVE_STATIC and request.instance_id is None:
-        return "Only static members can leave temporarily."
-    if epoch < LEAVE_STATIC:
-        return f"{epoch} is not a member epoch."
-    return None
+    return invalid_join(request) if epoch == 0 else None
 
 
 def invalid_join(request: Any) -> str | None:

@@ -40,7 +40,9 @@ API = api(
 Response = API.Response
 GroupEntry = API.response.struct("groups")
 
-STATES = ("Empty", "PreparingRebalance", "CompletingRebalance", "Stable", "Assigning", "Reconciling", "Dead")
+STATES = (
+    "Empty", "PreparingRebalance", "CompletingRebalance", "Stable", "Assigning", "Reconciling", "NotReady", "Dead",
+)  # fmt: skip
 TYPES = tuple(GROUP_TYPES)
 
 

@@ -19,7 +19,7 @@ from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.group_descriptions import assignment_of
-from redbroker.broker.requests.groups import require_share_groups
+from redbroker.broker.requests.groups import require_group_type
 from redbroker.config import Settings
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.errors import ErrorCode, KafkaError
@@ -68,7 +68,7 @@ async def share_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
     if message := invalid_field(request, ctx.settings):
         raise KafkaError(ErrorCode.INVALID_REQUEST, message)
     if request.member_epoch == JOIN:
-        require_share_groups(ctx)
+        require_group_type(ctx, "share")
     names = request.subscribed_topic_names
     heartbeat = ShareHeartbeat(
         member_id=request.member_id,

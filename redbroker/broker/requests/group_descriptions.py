@@ -1,4 +1,4 @@
-"""What DescribeGroups, ConsumerGroupDescribe and ShareGroupDescribe have in common.
+"""What DescribeGroups and the Describe APIs of the other group types have in common.
 
 The size of a response is limited to `fetch_bytes_max`. Groups beyond the limit are INVALID_REQUEST. The client can then
 ask for fewer groups.
@@ -6,7 +6,7 @@ ask for fewer groups.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 from uuid import UUID
 
@@ -61,7 +61,13 @@ def require_group(name: str, group: Any, wanted: str, ctx: RequestContext) -> No
     if group is None or group.type != wanted:
         message = f"Group {name} is not a {wanted} group." if group else f"Group {name} not found."
         raise KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, message)
-    if isinstance(group, AssignedGroup) and not all(ctx.allows(Right.DESCRIBE_TOPIC, topic) for topic in group.topics):
+    if isinstance(group, AssignedGroup):
+        require_topics(group.topics, ctx)
+
+
+def require_topics(names: Iterable[str], ctx: RequestContext) -> None:
+    """Raise an error unless the client may describe all these topics of a group."""
+    if not all(ctx.allows(Right.DESCRIBE_TOPIC, name) for name in names):
         message = "The group uses topics that the client may not describe."
         raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, message)
 

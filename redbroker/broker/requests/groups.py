@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import anyio
 
@@ -15,8 +15,11 @@ from redbroker.engine.cluster.features import common_levels
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.classic_group import Leave, LeaveGroup
+from redbroker.machines.reconciliation import LEAVE_STATIC
 
 REMOVE_TIMEOUT_S = 5.0
+NAME_CHARACTERS_MAX = 4_096
+"""The longest member id, instance id and rack id. Redis stores them with the group."""
 
 T = TypeVar("T")
 
@@ -33,11 +36,29 @@ async def rejected_groups(ctx: RequestContext, right: Right, group_ids: Sequence
     return rejected
 
 
-def require_share_groups(ctx: RequestContext) -> None:
-    """Raise UNSUPPORTED_VERSION if a worker of an older version is live. It could not read the stored group."""
+def invalid_ids(request: Any) -> str | None:
+    """Return an error message if an id or the epoch in the heartbeat of a consumer or streams group is invalid."""
+    names = (request.member_id, request.instance_id, request.rack_id)
+    try:
+        check_group_id(request.group_id)
+    except KafkaError as error:
+        return error.message
+    if request.instance_id == "" or request.rack_id == "":
+        return "An instance id or a rack id must be null or not empty."
+    if any(name is not None and (len(name) > NAME_CHARACTERS_MAX or "\0" in name) for name in names):
+        return f"Member, instance and rack ids must have at most {NAME_CHARACTERS_MAX} characters, and no NUL."
+    if request.member_epoch == LEAVE_STATIC and request.instance_id is None:
+        return "Only static members can leave temporarily."
+    if request.member_epoch < LEAVE_STATIC:
+        return f"{request.member_epoch} is not a member epoch."
+    return None
+
+
+def require_group_type(ctx: RequestContext, group_type: str) -> None:
+    """Raise UNSUPPORTED_VERSION if a live worker is too old for share or streams groups. It could not serve them."""
     levels = common_levels(worker.features for worker in ctx.engine.workers.live())
-    if not dict(levels)["share.version"]:
-        message = "A worker of an older version does not support share groups. Upgrade all workers first."
+    if not dict(levels)[f"{group_type}.version"]:
+        message = f"A worker of an older version does not support {group_type} groups. Upgrade all workers first."
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, message)
 
 

@@ -29,6 +29,7 @@ DLQ_PREFIX = RULES["group_share_dlq_prefix"]
 ORDERS = (
     ("group_consumer_heartbeat_interval_ms", "group_consumer_session_timeout_ms", 1),
     ("group_share_heartbeat_interval_ms", "group_share_session_timeout_ms", 1),
+    ("group_streams_heartbeat_interval_ms", "group_streams_session_timeout_ms", 1),
     ("group_min_session_timeout_ms", "group_max_session_timeout_ms", 0),
     ("memory_throttle_share", "memory_refuse_share", 0),
     ("num_partitions", "partitions_max", 0),
@@ -204,7 +205,7 @@ def _wrong_rule(name: str, value: str) -> str | None:
 
 def _problem(group: str, settings: Settings) -> str | None:
     """Return why the configs of a group do not fit together."""
-    for protocol in ("consumer", "share"):
+    for protocol in ("consumer", "share", "streams"):
         session, heartbeat = f"{protocol}_session_timeout_ms", f"{protocol}_heartbeat_interval_ms"
         if getattr(settings, f"group_{session}") <= getattr(settings, f"group_{heartbeat}"):
             return f"{session} must be greater than {heartbeat}.".replace("_", ".")

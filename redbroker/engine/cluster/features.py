@@ -12,7 +12,7 @@ from redbroker.engine.cluster.level import FEATURE, LEVEL
 
 Levels = tuple[tuple[str, int], ...]
 
-FEATURES: Levels = (("group.version", 1), ("share.version", 2), ("transaction.version", 2))
+FEATURES: Levels = (("group.version", 1), ("share.version", 2), ("streams.version", 1), ("transaction.version", 2))
 """The highest level of each feature in this version.
 
 `share.version` 2 includes dead letters (KIP-1191). `transaction.version` 2 is the second protocol (KIP-890).

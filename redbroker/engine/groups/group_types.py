@@ -21,6 +21,11 @@ from redbroker.machines.group import CONSUMER_PROTOCOL, Group, LaterValue, Refre
 from redbroker.machines.later_group import LaterGroup
 from redbroker.machines.reconciliation import member_to_json
 from redbroker.machines.share_group import ChangeOffsets, ShareGroup, ShareHeartbeat
+from redbroker.machines.streams import group as streams_group
+from redbroker.machines.streams import heartbeat as streams_heartbeat
+from redbroker.machines.streams.group import StreamsGroup
+from redbroker.machines.streams.heartbeat import StreamsHeartbeat
+from redbroker.machines.streams.member import Member as StreamsMember
 from redbroker.types import TopicPartition
 from redbroker.wire.consumer_protocol import read_assignment, read_topics
 from redbroker.wire.schema import MalformedMessage
@@ -161,11 +166,33 @@ def subscribed_topics(metadata: bytes) -> frozenset[str] | None:
 
 def share_step(group: Any, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
     """A share group has no members of the classic protocol, and accepts none."""
+    return not_classic(group, event, now_ms, settings) or share_group.step(group, event, now_ms, settings, context)
+
+
+def not_classic(group: Any, event: Any, now_ms: int, settings: Settings) -> Step | None:
+    """Reject a request of the classic protocol. Returns None for other events."""
     if isinstance(event, JoinGroup):
-        return Step(group, KafkaError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL, "The group is a share group."))
+        return Step(group, KafkaError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL, f"The group is a {group.type} group."))
     if isinstance(event, SyncGroup | Heartbeat | LeaveGroup):
         return replace(classic_group.step(None, event, now_ms, settings), group=group)
-    return share_group.step(group, event, now_ms, settings, context)
+    return None
+
+
+# --- streams groups: without members, they can become classic groups, and back. The offsets stay -------------------
+
+
+def streams_step(group: Any, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
+    """Apply an event to a streams group, or its heartbeat to a classic group."""
+    if isinstance(group, ClassicGroup):
+        if group.members or event.member_epoch != 0:
+            return Step(group, wrong_type("streams"))
+        result = streams_heartbeat.step(None, event, now_ms, settings, context)
+    elif isinstance(event, JoinGroup) and not group.members:
+        result = classic_group.step(None, event, now_ms, settings)
+    else:
+        rejected = not_classic(group, event, now_ms, settings)
+        return rejected or streams_heartbeat.step(group, event, now_ms, settings, context)
+    return result if result.group else replace(result, group=group)
 
 
 # --- the table ---------------------------------------------------------------------------------------------------
@@ -179,6 +206,10 @@ GROUP_TYPES = {
     "share": GroupType(
         share_step, share_group.from_json, member_to_json, lambda group: {}, ShareGroup.subscribed,
         events=(ShareHeartbeat, ChangeOffsets),
+    ),
+    "streams": GroupType(
+        streams_step, streams_group.from_json, StreamsMember.to_json, StreamsGroup.owners, StreamsGroup.subscribed,
+        events=(StreamsHeartbeat,), converts=("classic",),
     ),
 }  # fmt: skip
 TYPE_BY_EVENT = {event: name for name, each in GROUP_TYPES.items() for event in each.events}

@@ -39,6 +39,7 @@ from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.group import Delayed, Group, GroupContext, Refresh
 from redbroker.machines.later_group import LaterGroup
 from redbroker.machines.share_group import ShareGroup, ShareHeartbeat
+from redbroker.machines.streams.heartbeat import StreamsHeartbeat, StreamsResponse
 from redbroker.machines.subscriptions import Visible
 from redbroker.wire.consumer_protocol import read_assignment, read_subscription, write_assignment
 
@@ -131,7 +132,7 @@ class Groups:
     ) -> bool:
         """Renew a member's session, without loading the group. `epoch` is the generation or the member epoch.
 
-        `protocol` is that of the request: classic, consumer or share. Returns False if the member uses another one, or
+        `protocol` is that of the request: a group type. Returns False if the member uses another one, or
         if it needs a full response: then call `handle`. Raises UNKNOWN_MEMBER_ID, ILLEGAL_GENERATION,
         FENCED_INSTANCE_ID, REBALANCE_IN_PROGRESS.
         """
@@ -149,6 +150,16 @@ class Groups:
         if heartbeat.member_epoch == 0 and isinstance(await self.get(name), ClassicGroup):
             raise wrong_type("share")  # it may only have offsets, so that `handle` does not find it
         return await self._member_heartbeat(name, heartbeat, "share")
+
+    async def streams_heartbeat(self, name: str, heartbeat: StreamsHeartbeat) -> StreamsResponse:
+        """Handle a StreamsGroupHeartbeat (KIP-1071). Outdated topics would take the tasks from all members."""
+        if heartbeat.member_epoch > 0:
+            member = heartbeat.member_id, heartbeat.member_epoch, heartbeat.instance_id
+            await self.heartbeat(name, *member, protocol="streams")
+        if heartbeat.member_epoch >= 0:
+            await self._topics.reload()
+        response: StreamsResponse = await self.handle(name, heartbeat)
+        return response
 
     async def _member_heartbeat(
         self, name: str, heartbeat: ConsumerHeartbeat | ShareHeartbeat, protocol: str, instance_id: str | None = None

@@ -29,7 +29,7 @@ from redbroker.engine.keys import GroupKeys
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines import later_group
 from redbroker.machines.classic_group import EMPTY
-from redbroker.machines.group import CONSUMER_PROTOCOL, Expire, Tick
+from redbroker.machines.group import READING_PROTOCOLS, Expire, Tick
 from redbroker.types import portions
 
 if TYPE_CHECKING:
@@ -315,7 +315,7 @@ class Maintenance:
         empty = group is None or not group.members
         has_protocol = group is not None and bool(group.protocol_type)
         old_ms = status.now_ms - self._settings.offsets_retention_minutes * 60_000
-        if group is not None and not empty and not (group.protocol_type == CONSUMER_PROTOCOL and group.owners_known):
+        if group is not None and not empty and not (group.protocol_type in READING_PROTOCOLS and group.owners_known):
             return  # it is unknown which topics the members read
         expired = []
         for field, entry, committed in entries:

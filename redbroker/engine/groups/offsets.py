@@ -17,7 +17,7 @@ from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.groups.group_types import is_subscribed
 from redbroker.engine.keys import GroupKeys
 from redbroker.errors import ErrorCode, KafkaError, known_later
-from redbroker.machines.group import CONSUMER_PROTOCOL
+from redbroker.machines.group import READING_PROTOCOLS
 from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:
@@ -169,7 +169,7 @@ class Offsets:
             group, version = await self._groups.get_versioned(name)
             if group is None or group.type == "share":
                 raise KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"Group {name!r} does not exist, or is a share group.")
-            if group.members and group.protocol_type != CONSUMER_PROTOCOL:
+            if group.members and group.protocol_type not in READING_PROTOCOLS:
                 raise KafkaError(ErrorCode.NON_EMPTY_GROUP, "The group is active and is not a consumer group.")
             topics = {each.topic for each in partitions}
             subscribed = {topic for topic in topics if group.members and is_subscribed(group, topic)}

@@ -1,6 +1,6 @@
 -- fetch_offsets: returns the committed offsets of some partitions, or of all.
 --
--- A member of a consumer group must use its current epoch. There is one `entry` per partition, or nil. With
+-- A member of a consumer or streams group must use its current epoch. There is one `entry` per partition, or nil. With
 -- `everything`, each partition comes before its entry.
 --
 -- With `stable`, a partition with pending offsets of an open transaction has an empty entry.
@@ -12,7 +12,8 @@
 -- ERRORS   UNKNOWN_MEMBER_ID FENCED_INSTANCE_ID STALE_MEMBER_EPOCH ILLEGAL_GENERATION
 -- USES     reject session
 
-if epoch >= 0 and redis.call('HGET', head, 'type') == 'consumer' then
+local group_type = epoch >= 0 and redis.call('HGET', head, 'type')
+if group_type == 'consumer' or group_type == 'streams' then
   local session, rejected = session_of(head, sessions, member_id, '')
   if rejected then return rejected end
   if epoch ~= session.epoch then

@@ -3,7 +3,7 @@
 -- Most heartbeats need only this call: it does not load the group, and writes one deadline.
 --
 -- `steady` is 0 if the caller must load the group, because the member needs a full response, or because the request has
--- another `protocol` than the member: classic, consumer or share.
+-- another `protocol` than the member: classic, consumer, share or streams.
 --
 -- KEYS     head sessions beats
 -- ARGV     member_id epoch:int instance protocol

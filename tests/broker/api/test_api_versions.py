@@ -81,6 +81,7 @@ async def test_features_have_ranges(version: int, lowest: int) -> None:
     assert [(f.name, f.min_version, f.max_version) for f in response.supported_features] == [
         ("group.version", lowest, 1),
         ("share.version", lowest, 2),
+        ("streams.version", lowest, 1),
         ("transaction.version", lowest, 2),
     ]
     finalized, *_ = response.finalized_features
@@ -148,4 +149,5 @@ async def test_a_feature_waits_for_the_last_worker_of_an_older_version(worker: D
     valkey.command("HDEL", keys.workers, 9)
     valkey.command("HINCRBY", keys.versions, "workers", 1)
     await worker.engine.workers.refresh()
-    assert await finalized() == ({"group.version": 1, "share.version": 2, "transaction.version": 2}, 5)
+    levels = {"group.version": 1, "share.version": 2, "streams.version": 1, "transaction.version": 2}
+    assert await finalized() == (levels, 6)

@@ -67,7 +67,7 @@ def test_only_empty_classic_and_consumer_groups_change_their_type(event: Any, ty
 @pytest.mark.parametrize(
     ("value", "joined", "unknown"),
     [
-        ({"type": "streams"}, ErrorCode.INCONSISTENT_GROUP_PROTOCOL, "the type streams"),
+        ({"type": "connect"}, ErrorCode.INCONSISTENT_GROUP_PROTOCOL, "the type connect"),
         (ClassicGroup().to_json() | {"phase": "Paused"}, ErrorCode.COORDINATOR_NOT_AVAILABLE, "the state Paused"),
         (
             ConsumerGroup().to_json() | {"members": {"a": {"state": "warming_up"}}},

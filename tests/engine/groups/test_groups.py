@@ -735,7 +735,7 @@ async def test_a_group_of_a_later_version_disturbs_no_other(
 ) -> None:
     """Its type is unknown, or its state. It is listed, and nothing changes or deletes it."""
     await engine.workers.register("h", 1)
-    for name, fields in {"new type": {"type": "streams"}, "new state": {"phase": "Paused"}}.items():
+    for name, fields in {"new type": {"type": "connect"}, "new state": {"phase": "Paused"}}.items():
         await Member(engine.groups, name, "a").enter()
         later = json.loads(valkey.command("GET", f"rb:{{g:{name}}}:state")) | fields
         valkey.command("SET", f"rb:{{g:{name}}}:state", json.dumps(later))
@@ -752,7 +752,7 @@ async def test_a_group_of_a_later_version_disturbs_no_other(
     async def listed() -> bool:
         found = {each.name: (each.type, each.state) for each in await engine.groups.list()}
         return found == {
-            "new type": ("streams", "Stable"), "new state": ("classic", "Paused"), "other": ("classic", "Empty"),
+            "new type": ("connect", "Stable"), "new state": ("classic", "Paused"), "other": ("classic", "Empty"),
         }  # fmt: skip
 
     await until(listed)

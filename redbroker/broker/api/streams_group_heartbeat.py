@@ -1,0 +1,212 @@
+"""StreamsGroupHeartbeat: Adds a member of Kafka Streams to its group, keeps it there, and returns its tasks (KIP-1071).
+
+* Member epochs and unchanged fields are as in ConsumerGroupHeartbeat. A join contains the topology, and no tasks.
+* The worker creates missing internal topics with the rights of the client. If it cannot, the status has the reason.
+* The response contains the member's tasks if it joins, or if they changed. Unlike Kafka, it also has them if the member
+  reports other ones: a response may be lost with its worker, and the member would never learn of its tasks.
+* If the member waits for tasks, its heartbeat interval is shorter.
+* v1 adds the status MISSING_CLIENT_TAGS. As in Kafka without a plugin, the description of a topology is never required.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from redbroker.broker.api import api, create_topics
+from redbroker.broker.authorizer import Right
+from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.groups import require_group_type
+from redbroker.broker.requests.streams_groups import event_of, task_ids, topology_of
+from redbroker.config import Settings
+from redbroker.errors import ErrorCode, KafkaError
+from redbroker.machines.streams.heartbeat import StreamsResponse
+from redbroker.machines.streams.internal_topics import Status
+from redbroker.machines.streams.topology import InternalTopic, check, check_names
+
+API = api(
+    key=88,
+    name="StreamsGroupHeartbeat",
+    versions="0-1",
+    flexible="0+",
+    request_right=Right.READ_GROUP,
+    resource_field="group_id",
+    resource_rights=(Right.DESCRIBE_TOPIC, Right.CREATE_TOPIC),
+    coordinator=True,
+    request="""
+        group_id                       str    0+
+        member_id                      str    0+
+        member_epoch                   i32    0+
+        endpoint_information_epoch     i32    0+
+        instance_id                    str    0+  ?0+  =null
+        rack_id                        str    0+  ?0+  =null
+        rebalance_timeout_ms           i32    0+  =-1
+        topology                       {}     0+  ?0+  =null
+            epoch                      i32    0+
+            subtopologies              []     0+
+                subtopology_id         str    0+
+                source_topics          []str  0+
+                source_topic_regex     []str  0+
+                state_changelog_topics []     0+
+                    name               str    0+
+                    partitions         i32    0+
+                    replication_factor i16    0+
+                    topic_configs      []     0+
+                        key            str    0+
+                        value          str    0+
+                repartition_sink_topics []str 0+
+                repartition_source_topics []  0+
+                    name               str    0+
+                    partitions         i32    0+
+                    replication_factor i16    0+
+                    topic_configs      []     0+
+                        key            str    0+
+                        value          str    0+
+                copartition_groups     []     0+
+                    source_topics      []i16  0+
+                    source_topic_regex []i16  0+
+                    repartition_source_topics []i16 0+
+        active_tasks                   []     0+  ?0+  =null
+            subtopology_id             str    0+
+            partitions                 []i32  0+
+        standby_tasks                  []     0+  ?0+  =null
+            subtopology_id             str    0+
+            partitions                 []i32  0+
+        warmup_tasks                   []     0+  ?0+  =null
+            subtopology_id             str    0+
+            partitions                 []i32  0+
+        process_id                     str    0+  ?0+  =null
+        user_endpoint                  {}     0+  ?0+  =null
+            host                       str    0+
+            port                       u16    0+
+        client_tags                    []     0+  ?0+  =null
+            key                        str    0+
+            value                      str    0+
+        task_offsets                   []     0+  ?0+  =null
+            subtopology_id             str    0+
+            partition                  i32    0+
+            offset                     i64    0+
+        task_end_offsets               []     0+  ?0+  =null
+            subtopology_id             str    0+
+            partition                  i32    0+
+            offset                     i64    0+
+        shutdown_application           bool   0+
+    """,
+    response="""
+        throttle_time_ms               i32    0+
+        error_code                     i16    0+
+        error_message                  str    0+  ?0+  =null
+        member_id                      str    0+
+        member_epoch                   i32    0+
+        heartbeat_interval_ms          i32    0+
+        acceptable_recovery_lag_legacy i32    0
+        task_offset_interval_ms        i32    0+
+        acceptable_recovery_lag        i64    1+  =-1
+        status                         []     0+  ?0+
+            status_code                i8     0+
+            status_detail              str    0+
+        active_tasks                   []     0+  ?0+  =null
+            subtopology_id             str    0+
+            partitions                 []i32  0+
+        standby_tasks                  []     0+  ?0+  =null
+            subtopology_id             str    0+
+            partitions                 []i32  0+
+        warmup_tasks                   []     0+  ?0+  =null
+            subtopology_id             str    0+
+            partitions                 []i32  0+
+        topology_description_required  bool   1+
+        endpoint_information_epoch     i32    0+
+        partitions_by_user_endpoint    []     0+  ?0+  =null
+            user_endpoint              {}     0+
+                host                   str    0+
+                port                   u16    0+
+            active_partitions          []     0+
+                topic                  str    0+
+                partitions             []i32  0+
+            standby_partitions         []     0+
+                topic                  str    0+
+                partitions             []i32  0+
+    """,
+)
+Response, StatusEntry = API.Response, API.response.struct("status")
+EndpointEntry, Endpoint, Active, Standby = (
+    API.response.struct(f"partitions_by_user_endpoint{field}")
+    for field in ("", ".user_endpoint", ".active_partitions", ".standby_partitions")
+)
+Wanted, WantedConfig = map(create_topics.API.request.struct, ("topics", "topics.configs"))
+
+TAGS_SINCE = 1
+CREATED_MAX = 100
+"""Most topics that one heartbeat creates. The next one follows soon."""
+TASK_OFFSET_INTERVAL_MS, ACCEPTABLE_RECOVERY_LAG = 60_000, 10_000
+"""How often members report the offsets of their tasks, and the lag at which they do so at once. These are Kafka's."""
+
+
+@API
+async def streams_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
+    topology = topology_of(request.topology)
+    if topology is not None:
+        require_group_type(ctx, "streams")
+        check_names(topology)
+        for name in sorted(topology.names):
+            ctx.require(Right.DESCRIBE_TOPIC, name)
+        check(topology)
+    groups = ctx.engine.groups
+    result = await groups.streams_heartbeat(request.group_id, event_of(request, topology, ctx))
+    response = Response(member_id=request.member_id, member_epoch=result.member_epoch)
+    if result.member_epoch < 0:
+        return response
+    statuses = dict(result.statuses)
+    if failure := await create_internal_topics(result.missing, ctx):
+        statuses[Status.MISSING_INTERNAL_TOPICS] += f" {failure}"
+    if ctx.version < TAGS_SINCE:
+        statuses.pop(Status.MISSING_CLIENT_TAGS, None)
+    response.status = [StatusEntry(*each) for each in statuses.items()]
+    wait_ms = 0 if result.missing and not failure else result.wait_ms
+    response.heartbeat_interval_ms = interval_ms(groups.settings_of(request.group_id), wait_ms)
+    response.task_offset_interval_ms = TASK_OFFSET_INTERVAL_MS
+    response.acceptable_recovery_lag = ACCEPTABLE_RECOVERY_LAG
+    if result.assigned is not None:
+        fields = task_ids(API.response, "", result.assigned)
+        response.active_tasks, response.standby_tasks, response.warmup_tasks = fields
+    response.endpoint_information_epoch = result.endpoints_epoch
+    response.partitions_by_user_endpoint = endpoints_of(result)
+    return response
+
+
+async def create_internal_topics(missing: Sequence[InternalTopic], ctx: RequestContext) -> str | None:
+    """Create topics as if the client had sent CreateTopics. Returns why the first one failed, if one does."""
+    for topic in missing[:CREATED_MAX]:
+        wanted = Wanted(
+            name=topic.name,
+            num_partitions=topic.partitions,
+            replication_factor=topic.replication_factor or create_topics.DEFAULT,
+            configs=[WantedConfig(*each) for each in topic.configs],
+        )
+        try:
+            await create_topics.create_topic(wanted, False, ctx)
+        except KafkaError as error:
+            if error.code is not ErrorCode.TOPIC_ALREADY_EXISTS:  # the heartbeat of another member has created it
+                return f"{topic.name} could not be created: {error.message[:500]}"
+    return None
+
+
+def interval_ms(settings: Settings, wait_ms: int | None) -> int:
+    """Return the time until the next heartbeat of a member that can get tasks after `wait_ms`."""
+    if wait_ms is None:
+        return settings.group_streams_heartbeat_interval_ms
+    return min(max(wait_ms, settings.group_consumer_settle_interval_ms), settings.group_streams_heartbeat_interval_ms)
+
+
+def endpoints_of(result: StreamsResponse) -> list[Any] | None:
+    """Return which member answers queries for which partitions, unless the client knows it."""
+    if result.endpoints is None:
+        return None
+    return [
+        EndpointEntry(
+            Endpoint(*each.endpoint),
+            [Active(*topic) for topic in each.active.items()],
+            [Standby(*topic) for topic in each.standby.items()],
+        )
+        for each in result.endpoints
+    ]

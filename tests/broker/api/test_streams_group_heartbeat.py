@@ -1,0 +1,100 @@
+"""StreamsGroupHeartbeat at several workers, with rights and at its limits. The rest is in `clients/streams_groups`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from redbroker.broker.api import streams_group_heartbeat
+from redbroker.broker.api.streams_group_heartbeat import API
+from redbroker.broker.authorizer import Authorizer, Right
+from redbroker.engine.cluster.rendezvous import Worker
+from redbroker.errors import ErrorCode
+from redbroker.machines.streams.internal_topics import Status
+from tests.support.streams_groups import Changelog, Subtopology, joining
+from tests.support.worker import DirectWorker
+
+COUNT = Subtopology("0", ["clicks"], state_changelog_topics=[Changelog("counts-changelog")])
+Offset, Tag = API.request.struct("task_offsets"), API.request.struct("client_tags")
+
+
+@pytest.fixture(autouse=True)
+async def without_delays(workers: list[DirectWorker]) -> None:
+    await workers[0].topic("clicks", 2)
+    configs = {"streams.initial.rebalance.delay.ms": "0", "streams.assignment.interval.ms": "0"}
+    await workers[0].engine.topics.configs.change_group("counts", configs)
+
+
+async def beat(worker: DirectWorker, last: Any, **fields: Any) -> Any:
+    return await worker.send(API, 1, group_id="counts", member_id="a", member_epoch=last.member_epoch, **fields)
+
+
+def active(response: Any) -> list[int] | None:
+    return None if response.active_tasks is None else [n for each in response.active_tasks for n in each.partitions]
+
+
+async def test_another_worker_knows_the_internal_topics_at_once(workers: list[DirectWorker]) -> None:
+    joined = await workers[0].send(API, 1, **joining(COUNT))
+    assert [each.status_code for each in joined.status] == [Status.MISSING_INTERNAL_TOPICS]
+    assert joined.heartbeat_interval_ms == workers[0].settings.group_consumer_settle_interval_ms
+    ready = await beat(workers[1], joined)
+    assert (active(ready), ready.status, ready.heartbeat_interval_ms) == ([0, 1], [], 5_000)
+
+
+async def test_tasks_are_sent_again_after_a_lost_response(workers: list[DirectWorker]) -> None:
+    joined = await workers[0].send(API, 1, **joining(COUNT))
+    await beat(workers[0], joined)
+    again = await beat(workers[1], joined, active_tasks=[], standby_tasks=[], warmup_tasks=[])
+    assert active(again) == [0, 1]
+    assert active(await beat(workers[1], again)) is None
+
+
+async def test_internal_topics_need_the_right_to_create_them(workers: list[DirectWorker]) -> None:
+    class NoCreation(Authorizer):
+        def allows(self, session: Any, right: Right, name: str) -> bool:
+            return right not in (Right.CREATE_TOPIC, Right.CREATE_CLUSTER)
+
+    worker, usual = workers[0], workers[0].broker.authorizer
+    worker.broker.authorizer = NoCreation()
+    joined = await worker.send(API, 1, **joining(COUNT))
+    assert "counts-changelog could not be created" in joined.status[0].status_detail
+    assert (joined.heartbeat_interval_ms, worker.engine.topics.get("counts-changelog")) == (5_000, None)
+    worker.broker.authorizer = usual
+    assert active(await beat(worker, await beat(worker, joined))) == [0, 1]
+
+
+async def test_many_internal_topics_take_several_heartbeats(
+    workers: list[DirectWorker], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(streams_group_heartbeat, "CREATED_MAX", 2)
+    stores = Subtopology("0", ["clicks"], state_changelog_topics=[Changelog(name) for name in "xyz"])
+    joined = await workers[0].send(API, 1, **joining(stores))
+    assert workers[0].engine.topics.all().keys() == {"clicks", "x", "y"}
+    assert active(await beat(workers[0], await beat(workers[0], joined))) == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("fields", "code"),
+    [
+        (joining(COUNT, member_id="a\0b"), ErrorCode.INVALID_REQUEST),
+        (joining(COUNT, process_id="p" * 300_000), ErrorCode.INVALID_REQUEST),
+        (joining(COUNT, client_tags=[Tag("", "")] * 20_000), ErrorCode.INVALID_REQUEST),
+        (joining(COUNT, task_offsets=[Offset("0", n, 0) for n in range(20_000)]), ErrorCode.INVALID_REQUEST),
+        (joining(*[Subtopology(f"{n:999}", ["clicks"]) for n in range(1_000)]), ErrorCode.STREAMS_INVALID_TOPOLOGY),
+    ],
+)
+async def test_what_is_too_large_is_rejected(workers: list[DirectWorker], fields: Any, code: ErrorCode) -> None:
+    response = await workers[0].send(API, 1, **fields)
+    assert (response.error_code, bool(response.error_message)) == (code, True)
+    assert await workers[0].engine.groups.get("counts") is None
+
+
+async def test_no_member_can_join_while_a_worker_of_an_older_version_runs(
+    workers: list[DirectWorker], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    older = Worker(9, "old", 1, features=(("group.version", 1), ("share.version", 2)))
+    monkeypatch.setattr(workers[0].engine.workers, "live", lambda: (older,))
+    response = await workers[0].send(API, 1, **joining(COUNT))
+    assert response.error_code == ErrorCode.UNSUPPORTED_VERSION
+    assert "Upgrade all workers first" in response.error_message
