@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.matrix, pytest.mark.timeout(180)]
 EXPLICIT = {"share_acknowledgement_mode": "explicit"}
 LOCK_S = 2
 SHORT_LOCK = f"share.record.lock.duration.ms={1000 * LOCK_S}"
+LONG_LOCK = "share.record.lock.duration.ms=60000"
 
 
 @pytest.fixture(scope="module")
@@ -148,6 +149,7 @@ def test_a_lock_ends(cluster: Cluster, client: ShareClient, topic: str, group: s
     Topic(cluster, topic).send("first", "second")
     slow = client.consumer("slow", group, topic, **EXPLICIT)
     records = slow.take(2)
+    client.ask("set", group, LONG_LOCK)
     fast = client.consumer("fast", group, topic, **EXPLICIT)
     again = fast.take(2)
     assert values(again) == ["first", "second"]
@@ -170,6 +172,7 @@ def test_others_receive_the_records_of_a_killed_consumer(
     Topic(cluster, topic).send(*range(20))
     with ShareClient(jars, cluster.bootstrap) as crashes:
         assert len(crashes.consumer("crashes", group, topic).take(20)) == 20
+        client.ask("set", group, LONG_LOCK)
     consumer = client.consumer("survives", group, topic)
     assert [each[2:4] for each in consumer.take(20)] == [(offset, 2) for offset in range(20)]
     assert consumer.commit() == {}

@@ -173,6 +173,10 @@ GOOD: dict[str, Ops] = {
         *(acquired("ann", 4 * attempts, attempts=attempts) for attempts in range(1, ATTEMPTS + 1)), final(),
         letter(ATTEMPTS),
     ),
+    "a worker confirms a late acceptance of a dead letter": in_order(
+        *(acquired("cai", 4 * attempts, attempts=attempts) for attempts in range(1, ATTEMPTS + 1)),
+        said("accept", "cai", 90, attempts=ATTEMPTS), final(), letter(ATTEMPTS),
+    ),
     "a finished job is deleted": in_order(delayed(0, 1, 2), handled("ann", 3), [
         op("end", "ok", "final", 99.0, start=1, end=1, complete=True),
         op("share", "ok", "final", 99.0, first=1, next=1, end=1, in_flight=0, waiting=0),

@@ -3,7 +3,8 @@
 * Types: 0 no record at this offset, 1 accept, 2 release, 3 reject, 4 renew the lock (v2+, with `is_renew_ack`). One
   type is for all records from `first_offset` to `last_offset`; otherwise there is one for each.
 * All acknowledgements of a partition are applied, or none. If the member does not hold a record, this is
-  INVALID_RECORD_STATE. It still holds a record after the end of its lock, until another member acquires it.
+  INVALID_RECORD_STATE. It does not after the end of the lock: the record is then delivered again.
+* Acknowledgements of records before the first unfinished one succeed, and have no effect.
 * `broker/share_sessions.py` describes the session. -1 ends it, and releases the other records of the member.
 """
 

@@ -15,8 +15,10 @@
 -- retention has deleted are ignored.
 --
 -- The result has the places, from 1 on, of acknowledgements for records that the owner does not hold. They apply to the
--- other records in their range. With `strict`, the script ends at the first one, and changes nothing. Then come the
--- ranges to copy, as in acquire.lua.
+-- other records in their range. Then come the ranges to copy, as in acquire.lua.
+--
+-- `strict` selects the rules of Kafka. A member holds no record whose lock has ended. Records before the first
+-- unfinished one are ignored. At the first other record that the owner does not hold, the script ends without a change.
 --
 -- `free` wakes members that wait, if records can be acquired again, or if there were `in_flight_max` records in flight
 -- before.
@@ -38,12 +40,23 @@ local removed, added, dead, lost, wakes = {}, {}, {}, {}, (in_flight or 0) >= in
 -- The stored range that the last acknowledgement was in, from the first offset on that has not got its new state.
 local first, last, attempts, due_at = 0, -1
 
+-- Returns the first offset that is not finished. A record whose last lock has ended is finished, but still stored.
+local function first_unfinished()
+  for at = 0, RANGES_MAX do
+    local text = redis.call('ZRANGE', held, at, at)[1]
+    if not text then break end
+    local from, _, tries, time = read_range(text)
+    if tries < attempts_max or time > now or at == RANGES_MAX then return from end
+  end
+  return next_offset or 0
+end
+
 local function find(offset)
   if first <= offset and offset <= last then return true end
   local text = redis.call('ZREVRANGEBYSCORE', held, offset, '-inf', 'LIMIT', 0, 1)[1]
   if not text then return false end
   local from, to, tries, time, holder = read_range(text)
-  if to < offset or holder ~= owner then return false end
+  if to < offset or holder ~= owner or strict == 1 and time <= now then return false end
   if first <= last then add_range(added, first, last, attempts, due_at, owner) end
   first, last, attempts, due_at = from, to, tries, time
   removed[#removed + 1] = text
@@ -56,9 +69,10 @@ local function next_range(offset)
   return text and read_range(text) or math.huge
 end
 
+local start = strict == 1 and math.max(log_start, first_unfinished()) or log_start
 for i = REST, #ARGV, 4 do
   local place, type = (i - REST) / 4 + 1, ARGV[i]
-  local at, to, delay_ms = math.max(tonumber(ARGV[i + 1]), log_start), tonumber(ARGV[i + 2]), ARGV[i + 3]
+  local at, to, delay_ms = math.max(tonumber(ARGV[i + 1]), start), tonumber(ARGV[i + 2]), ARGV[i + 3]
   while at <= to do
     while at <= to and not find(at) do
       if strict == 1 then return {place} end
@@ -86,12 +100,13 @@ for i = REST, #ARGV, 4 do
   end
 end
 
-if #removed > 0 then
+-- Ignored acknowledgements write, too: the caller then waits for the copies, which may lack what finished the records.
+if #removed > 0 or strict == 1 and next_offset then
   if first <= last then add_range(added, first, last, attempts, due_at, owner) end
   allow_when_full(shares) -- finished records leave Redis
   store_ranges(held, due, removed, added)
   store_share(shares, group, next_offset, in_flight, more)
-  if wakes then announce_free(free) end
+  if wakes and #removed > 0 then announce_free(free) end
 end
 for _, range in ipairs(dead) do lost[#lost + 1] = range end
 return lost

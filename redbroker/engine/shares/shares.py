@@ -171,8 +171,8 @@ class SharePartition:
     ) -> list[int]:
         """Apply acknowledgements, sorted by offset. They are as durable as appends with acks=all.
 
-        Returns the indexes of those for records that the member does not hold. With `strict`, none is applied then, and
-        only the first one is returned.
+        Returns the indexes of those for records that the member does not hold. `strict` selects the rules of Kafka (see
+        acknowledge.lua): none is applied then, and only the first one is returned.
         Records that become dead letters are passed to `Shares.on_dead`.
         """
         if strict:

@@ -16,6 +16,7 @@ from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append
 from redbroker.engine.shares.reader import ShareReader
+from redbroker.engine.shares.shares import ShareLimits
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import read_headers
 from tests.support.servers import Server
@@ -31,9 +32,7 @@ STRICT = 1
 
 @pytest.fixture
 async def worker(valkey: Server) -> AsyncIterator[DirectWorker]:
-    settings = Settings(
-        storage_url=valkey.url, group_share_auto_offset_reset="earliest", group_share_record_lock_duration_ms=1000
-    )
+    settings = Settings(storage_url=valkey.url, group_share_auto_offset_reset="earliest")
     async with Engine.open(settings) as engine:
         yield DirectWorker(engine, settings)
 
@@ -100,7 +99,7 @@ async def test_members_acquire_different_records_of_a_batch(worker: DirectWorker
     ann, ben = Member(worker, topic), Member(worker, topic, "ben")
     response = await ann.fetch(max_records=4)
     [partition] = response.responses[0].partitions
-    assert response.acquisition_lock_timeout_ms == 1000
+    assert response.acquisition_lock_timeout_ms == 30_000
     assert [each.value for each in records_of(partition)] == [b"%d" % number for number in range(10)]
     assert [(each.first_offset, each.last_offset) for each in partition.acquired_records] == [(0, 3)]
     assert await ben.acquire() == [(4, 9, 1)]
@@ -117,8 +116,8 @@ async def test_acknowledgements_of_a_fetch_come_first(worker: DirectWorker, topi
     ann = Member(worker, topic)
     assert await ann.acquire() == [(0, 4, 1)]
     assert await ann.acquire((0, 4, [ACCEPT, RELEASE, RELEASE, REJECT, ACCEPT])) == [(1, 2, 2)]
-    assert await ann.acquire((1, 2, [ACCEPT])) == []
-    assert await ann.acknowledge((1, 1, [ACCEPT])) == ErrorCode.INVALID_RECORD_STATE
+    assert await ann.acquire((2, 2, [ACCEPT])) == []
+    assert await ann.acknowledge((2, 2, [ACCEPT])) == ErrorCode.INVALID_RECORD_STATE
 
 
 async def test_wrong_acknowledgements_change_nothing(worker: DirectWorker, topic: Topic) -> None:
@@ -158,14 +157,28 @@ async def test_a_group_without_members_cannot_begin(worker: DirectWorker, topic:
     assert (await worker.engine.shares.of(topic, 0, "typo").describe()).next_offset == -1
 
 
-async def test_a_renewed_lock_lasts_longer(worker: DirectWorker, topic: Topic) -> None:
+async def test_a_renewed_lock_begins_again(worker: DirectWorker, topic: Topic) -> None:
     await put(topic, worker, b"0", b"1")
     ann, ben = Member(worker, topic), Member(worker, topic, "ben")
+    configs = worker.engine.topics.configs
     assert await ann.acquire() == [(0, 1, 1)]
-    await asyncio.sleep(0.6)
-    assert await ann.acknowledge((0, 0, [RENEW]), is_renew_ack=True) == 0
-    assert await ben.acquire(max_wait_ms=5000) == [(1, 1, 2)]
+    await configs.change_group("g", {"share.record.lock.duration.ms": "1000"})
+    assert await ann.acknowledge((1, 1, [RENEW]), is_renew_ack=True) == 0
+    assert await ben.acquire(max_wait_ms=20_000) == [(1, 1, 2)]
     assert await ann.acknowledge((0, 0, [ACCEPT])) == 0
+
+
+async def test_a_fetch_with_a_late_acknowledgement_acquires_the_record_again(
+    worker: DirectWorker, topic: Topic
+) -> None:
+    await put(topic, worker, b"0")
+    share = worker.engine.shares.of(topic, 0, "g")
+    await share.acquire("ann", ShareLimits(lock_ms=0), end=1, most=1, begin=0)
+    ann = Member(worker, topic)
+    await ann.fetch(max_records=0)
+    [partition] = (await ann.fetch((0, 0, [ACCEPT]), max_wait_ms=20_000)).responses[0].partitions
+    assert partition.acknowledge_error_code == ErrorCode.INVALID_RECORD_STATE
+    assert [each.delivery_count for each in partition.acquired_records] == [2]
 
 
 async def test_a_group_config_forbids_to_renew_locks(worker: DirectWorker, topic: Topic) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from tests.clients.share_groups import offsets
+from tests.clients.share_groups import late, offsets
 from tests.clients.share_groups.members import ShareMember
 from tests.clients.transactions.offsets import Group
 from tests.clients.transactions.producer import PASSING, create_topic, error_name, until, wait_for_coordinators
@@ -363,6 +363,9 @@ async def record(client: WireClient) -> dict[str, Answers]:
         return await request(stage, await offsets.reader(stage, full, full_id), full)
 
     scenes["offsets"] = {name: change_offsets(request) for name, request in offsets.CELLS.items()}
+    scenes["late acknowledgements"] = {
+        name: cell(late.Reader(stage, stage.name("group"), full, full_id)) for name, cell in late.CELLS.items()
+    }
     scenes["heartbeats"] = {name: one_heartbeat(stage, names["c"], given) for name, given in HEARTBEATS.items()}
     scenes["assignments"] = {each: assignment(stage, names, each) for each in GROUPS}
     found = {}

@@ -150,12 +150,22 @@ def test_each_record_is_acquired_until_it_is_finished(
             offsets = data.draw(st.lists(st.sampled_from(sorted(self.flying)), min_size=1, max_size=5, unique=True))
             kinds = st.sampled_from(["accept", "accept", "release", "return", "reject", "renew"])
             said = [Acknowledgement(data.draw(kinds), offset, offset) for offset in sorted(offsets)]
-            expected = [index for index, each in enumerate(said) if self.flying[each.first_offset].owner != member]
+            ignored = self.spent_at_start() if strict else set()
+            states = [self.flying[each.first_offset] for each in said]
+            missing = [each.owner != member or (strict and each.available) for each in states]
+            expected = [at for at, each in enumerate(said) if missing[at] and each.first_offset not in ignored]
             lost = runner.run(self.share.acknowledge(member, self.limits, said, strict=strict))
             assert lost == (expected[:1] if strict else expected)
             for index, each in enumerate(said):
-                if index not in lost and not (strict and lost):
+                if not missing[index] and not (strict and lost):
                     self.acknowledged(each)
+
+        def spent_at_start(self) -> set[int]:
+            """The first records in flight, as far as their last lock has ended."""
+            states = self.deleted | self.flying
+            stored = sorted(runner.run(in_flight(engine, self.share)))
+            spent = {o for o, each in states.items() if each.available and each.attempts >= self.limits.attempts_max}
+            return set(itertools.takewhile(spent.__contains__, stored))
 
         def acknowledged(self, said: Acknowledgement) -> None:
             offset = said.first_offset

@@ -175,6 +175,8 @@ class QueueChecker:
                 if kind != "renew":
                     delivery.ended = min(delivery.ended, op["at"])
                 continue
+            if op["type"] == "ok" and not self._direct.get(by, True) and op["at"] >= delivery.lock_end:
+                continue  # as Kafka, a worker also confirms it if others have finished the job meanwhile
             delivery.held |= op["type"] == "ok"
             if op["type"] == "ok" and kind == "renew":
                 delivery.lock_end = delivery.asked + LOCK_S
