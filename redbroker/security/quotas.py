@@ -16,16 +16,18 @@ import contextlib
 import json
 import math
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.security.addresses import is_address, normal_address
 
 __all__ = [
     "CLIENT_ID_MAX", "CLIENT_KEYS", "CONNECTIONS", "CONSUMER_BYTES", "DEFAULT", "IP_KEYS", "KINDS", "MUTATIONS",
-    "PRODUCER_BYTES", "REQUEST_TIME", "Limit", "QuotaEntity", "QuotaTable", "check_quota", "entity_of", "names_of",
-    "pack_quotas", "unpack_quotas",
+    "PRODUCER_BYTES", "REQUEST_TIME", "Limit", "QuotaEntity", "QuotaTable", "check_quota", "entity_of",
+    "in_kafka_order", "names_of", "pack_quotas", "unpack_quotas",
 ]  # fmt: skip
+
+T = TypeVar("T")
 
 PRODUCER_BYTES: Final = "producer_byte_rate"
 CONSUMER_BYTES: Final = "consumer_byte_rate"
@@ -179,6 +181,15 @@ def names_of(entity: QuotaEntity) -> dict[str, str | None]:
     """Return Kafka's types and names of an entity. The opposite of `entity_of`."""
     fields = {kind: getattr(entity, field) for kind, field in KINDS.items()}
     return {kind: name or None for kind, name in fields.items() if name is not None}
+
+
+KAFKA_ORDER = ("client-id", "user", "ip", PRODUCER_BYTES, CONSUMER_BYTES, MUTATIONS, REQUEST_TIME)
+
+
+def in_kafka_order(values: Mapping[str, T]) -> list[tuple[str, T]]:
+    """Return the names of an entity, or its quotas, in the order of Kafka's responses. Clients compare these lists."""
+    known = [(key, values[key]) for key in KAFKA_ORDER if key in values]
+    return known + [each for each in values.items() if each[0] not in KAFKA_ORDER]
 
 
 def _invalid(message: str) -> KafkaError:

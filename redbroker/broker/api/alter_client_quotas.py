@@ -16,7 +16,7 @@ from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.errors import ErrorCode, KafkaError
-from redbroker.security.quotas import Changes, check_quota, entity_of, pack_quotas
+from redbroker.security.quotas import Changes, check_quota, entity_of, in_kafka_order, pack_quotas
 
 API = api(
     key=49,
@@ -85,7 +85,7 @@ def changes_of(names: dict[str, str | None], operations: Any) -> Changes:
 
 
 def entities(names: dict[str, str | None]) -> list[Any]:
-    return [Entity(kind, name) for kind, name in names.items()]
+    return [Entity(kind, name) for kind, name in in_kafka_order(names)]
 
 
 def rejected(names: dict[str, str | None], error: KafkaError) -> Any:

@@ -16,7 +16,7 @@ from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.config_resources import invalid
 from redbroker.errors import ErrorCode, KafkaError
-from redbroker.security.quotas import KINDS, names_of, unpack_quotas
+from redbroker.security.quotas import KINDS, in_kafka_order, names_of, unpack_quotas
 
 API = api(
     key=48,
@@ -61,8 +61,8 @@ async def describe_client_quotas(request: Any, ctx: RequestContext) -> Any:
     for entity, values in unpack_quotas(ctx.engine.security.quotas).items():
         names = names_of(entity)
         if matches(names, wanted, request.strict):
-            quotas = [Value(key, value) for key, value in values.items()]
-            entries.append(Entry([Entity(kind, name) for kind, name in names.items()], quotas))
+            quotas = [Value(key, value) for key, value in in_kafka_order(values)]
+            entries.append(Entry([Entity(kind, name) for kind, name in in_kafka_order(names)], quotas))
     return Response(entries=entries)
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.broker.api import describe_client_quotas
 from redbroker.broker.api.alter_client_quotas import API
 from redbroker.errors import ErrorCode
 from redbroker.security.quotas import CONNECTIONS, CONSUMER_BYTES, PRODUCER_BYTES, QuotaEntity, unpack_quotas
@@ -38,6 +39,18 @@ async def test_quotas_are_set_and_removed(worker: DirectWorker, version: int) ->
     }
     assert await alter(worker, entry(ALICE, (PRODUCER_BYTES, 0.0, True)), entry(both, (PRODUCER_BYTES, 0.0, True)))
     assert unpack_quotas(worker.engine.security.quotas) == {QuotaEntity("alice"): {CONSUMER_BYTES: 5.0}}
+
+
+async def test_responses_have_names_and_quotas_in_the_order_of_kafka(worker: DirectWorker) -> None:
+    keys = [PRODUCER_BYTES, CONSUMER_BYTES, "controller_mutation_rate", "request_percentage"]
+    good = entry({"user": "alice", "client-id": "etl"}, *((key, 5.0, False) for key in reversed(keys)))
+    bad = entry({"ip": "127.0.0.1", "host": "a", "user": "alice", "client-id": "etl"}, SET)
+    altered = (await worker.send(API, 1, entries=[good, bad])).entries
+    [described] = (await worker.send(describe_client_quotas.API, 1, components=[])).entries
+    assert [[part.entity_type for part in each.entity] for each in (described, *altered)] == [
+        ["client-id", "user"], ["client-id", "user"], ["client-id", "user", "ip", "host"],
+    ]  # fmt: skip
+    assert [each.key for each in described.values] == keys
 
 
 async def test_an_entity_with_an_error_is_not_changed_and_the_others_are(worker: DirectWorker) -> None:
