@@ -26,6 +26,7 @@ from redbroker.kafka_configs.types import (
     some_of,
     whole,
 )
+from redbroker.kafka_configs.without_effect import WITHOUT_EFFECT
 
 MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
@@ -326,6 +327,7 @@ BROKER_CONFIGS: Mapping[str, Config] = {
         *(broker for topic in TOPIC_CONFIGS.values() for broker in _defaults_of(topic)),
         *_limits(),
         *OWN_DYNAMIC.values(),
+        *WITHOUT_EFFECT.values(),
         _broker("advertised.listeners", LIST, None, "Addresses that clients connect to."),
         _broker("authorizer.class.name", STRING, "", "Class that checks permissions. Empty: everything is allowed."),
         _broker("auto.leader.rebalance.enable", BOOLEAN, "true", "Leaders are always spread over the live workers."),
@@ -350,10 +352,10 @@ BROKER_CONFIGS: Mapping[str, Config] = {
         _broker("group.streams.assignors", LIST, "sticky", "Assignor of streams groups."),
         _broker("listener.security.protocol.map", STRING, "PLAINTEXT:PLAINTEXT", "Security protocol of each listener."),
         _broker("listeners", LIST, "PLAINTEXT://:9092", "Addresses that this worker listens on."),
-        _broker("log.cleaner.backoff.ms", LONG, 15_000, "How often a worker looks for topics to compact.",
-                "compaction_check_ms"),
-        _broker("log.cleaner.dedupe.buffer.size", LONG, 134_217_728, "Memory for the keys of one compaction.",
-                "compaction_keys_bytes_max"),
+        Config("log.cleaner.backoff.ms", LONG, "15000", "How often a worker looks for topics to compact.",
+               integer(LONG, 0), setting="compaction_check_ms"),
+        Config("log.cleaner.dedupe.buffer.size", LONG, "134217728", "Memory for the keys of one compaction.",
+               integer(LONG, 4_096), setting="compaction_keys_bytes_max"),
         _broker("log.dir", LIST, "/tmp/kafka-logs", "The storage URL, without its password."),
         _broker("log.dirs", LIST, None, "The storage URL, without its password."),
         Config("max.connections", INT, str(INT_MAX), "Maximum number of client connections per worker.",

@@ -137,6 +137,13 @@ def address_limits(value: str) -> str:
     return ",".join(limits)
 
 
+def decimal(value: str) -> str:
+    """Accept numbers with or without a fraction."""
+    if not re.fullmatch(r"[+-]?(\d{1,309}\.?\d{0,30}|\.\d{1,30})([eE][+-]?\d{1,3})?", value, re.ASCII):
+        raise ValueError("expected a number")
+    return value
+
+
 def ratio(value: str) -> str:
     """Accept numbers from 0 to 1."""
     try:

@@ -15,6 +15,7 @@ import orjson
 from redbroker.config import Settings, setting_name
 from redbroker.errors import ErrorCode, KafkaError, UsageError
 from redbroker.kafka_configs.tables import BROKER_CONFIGS, RULES
+from redbroker.kafka_configs.without_effect import WITHOUT_EFFECT
 from redbroker.kafka_configs.values import HIDDEN, as_text, without_units
 from redbroker.text_files import as_utf8, env_value
 
@@ -56,7 +57,7 @@ def read_file(path: Path) -> tuple[dict[str, str], dict[str, Any]]:
     for written, value in pairs:
         name = config_name(written)
         config = BROKER_CONFIGS.get(name)
-        if config is None or not (config.dynamic or config.synonyms) or value is None:
+        if config is None or name in WITHOUT_EFFECT or not (config.dynamic or config.synonyms) or value is None:
             others[written] = value
         elif value != "" or config.default == "" or name == RULES["group_share_dlq_prefix"]:  # else it is unset
             try:

@@ -35,6 +35,11 @@ def test_all_formats_have_the_same_result(tmp_path, text, encoding):
     assert (found, list(others)) == (configs, ["listeners"])
 
 
+def test_configs_without_an_effect_are_skipped(tmp_path):
+    (tmp_path / "file").write_text("num.io.threads=8\nlog.cleaner.backoff.ms=100\n")
+    assert read_file(tmp_path / "file") == ({"log.cleaner.backoff.ms": "100"}, {"num.io.threads": 8})
+
+
 @pytest.mark.parametrize(
     ("text", "reason"),
     [

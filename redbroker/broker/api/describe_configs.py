@@ -4,7 +4,7 @@
 * `configuration_keys` selects configs. Null or an empty list means all. A resource that occurs twice is described
   once, with the keys of both.
 * An unknown topic is UNKNOWN_TOPIC_OR_PARTITION. An unknown worker or resource type is INVALID_REQUEST.
-* The broker "" means the defaults of the cluster. It has only the configs that were changed at runtime.
+* The broker "" means the defaults of the cluster. It has min.insync.replicas and the configs that clients have set.
 * v1 adds the source and synonyms (all places that set the value, the strongest first), v3 the type and the
   documentation, v4 is flexible.
 """

@@ -4,6 +4,8 @@
 * BROKER: all workers have the same dynamic configs, because any worker serves any partition. A client can change them
   with any node id, or with the empty name (Kafka's default for the cluster). The source of such a config is
   DYNAMIC_BROKER in the response for a node and DYNAMIC_DEFAULT_BROKER otherwise, because tools filter by source.
+* As in Kafka, the cluster always has a default for min.insync.replicas. If no client has set it, it is the value in
+  effect, and it is not stored.
 * The static configs of a BROKER are read-only. The node id, addresses and rack are those of the node in the request.
   The others are those of the worker that answers.
 * As in Kafka, clients can also set unknown broker configs. They have no effect, and their values are not returned.
@@ -111,9 +113,15 @@ def static(ctx: RequestContext, worker: Worker | None = None) -> dict[str, str]:
     return configs
 
 
+def cluster_defaults(ctx: RequestContext, fixed: Mapping[str, str]) -> dict[str, str]:
+    """Return the dynamic broker configs, always with min.insync.replicas. `fixed` has the static ones."""
+    return {"min.insync.replicas": topic_default("min.insync.replicas", {}, fixed), **ctx.engine.topics.configs.broker}
+
+
 def topic_configs(overrides: Mapping[str, str], ctx: RequestContext) -> list[Described]:
     """Return all configs of a topic with these own configs, sorted by name."""
-    return sorted(describe_topic(overrides, ctx.engine.topics.configs.broker, static(ctx)))
+    fixed = static(ctx)
+    return sorted(describe_topic(overrides, cluster_defaults(ctx, fixed), fixed))
 
 
 def describe(resource_type: int, name: str, ctx: RequestContext) -> list[Described]:
@@ -126,17 +134,16 @@ def describe(resource_type: int, name: str, ctx: RequestContext) -> list[Describ
         configs = ctx.engine.topics.configs
         return sorted(describe_group(configs.of_group(name), configs.broker, static(ctx)))
     worker = find_worker(resource_type, name, ctx)
-    described = sorted(describe_broker(ctx.engine.topics.configs.broker, static(ctx, worker)))
-    if worker is None:  # as in Kafka, the defaults of the cluster are only those that clients have set
+    fixed = static(ctx, worker)
+    described = sorted(describe_broker(cluster_defaults(ctx, fixed), fixed))
+    if worker is None:  # as in Kafka, the cluster has only dynamic configs
         own = [each for each in described if each.source is ConfigSource.DYNAMIC_DEFAULT_BROKER]
         return [each._replace(synonyms=each.synonyms[:1]) for each in own]
-    return [on_node(each) for each in described]
+    return [on_node(each) if each.name in ctx.engine.topics.configs.broker else each for each in described]
 
 
 def on_node(config: Described) -> Described:
-    """Return a broker config as the response for a node contains it."""
-    if config.source is not ConfigSource.DYNAMIC_DEFAULT_BROKER:
-        return config
+    """Return a config that a client has set as the response for a node contains it."""
     own = Source(config.name, config.value, ConfigSource.DYNAMIC_BROKER)
     return config._replace(source=own.source, synonyms=(own, *config.synonyms))
 

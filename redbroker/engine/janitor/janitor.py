@@ -3,7 +3,7 @@
 If no worker runs, each process that uses the SDK does it for all partitions.
 
     retention    by age every `retention_check_ms`, by size every `retention_bytes_check_ms` (`retention.py`)
-    compaction   every `compaction_check_ms`, the dirtiest partition first, one at a time, under a lease
+    compaction   every log.cleaner.backoff.ms, the dirtiest partition first, one at a time, under a lease
                  (`compaction.py`)
 
 Two workers may believe that they lead the same partition. This does no harm. If a worker stops, its lease expires and
@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
 
 log = logging.getLogger(__name__)
+BACKOFF_MS_MIN = 20
+"""Kafka allows a log.cleaner.backoff.ms of 0, which would keep Redis busy."""
 
 
 class DirtyState(NamedTuple):
@@ -83,7 +85,11 @@ class Janitor:
         settings = self._settings
         await asyncio.gather(self._every(lambda: settings.retention_check_ms, self.trim, self._pressure.short),
                              self._every(lambda: settings.retention_bytes_check_ms, self.trim_by_size),
-                             self._every(lambda: settings.compaction_check_ms, self.compact))  # fmt: skip
+                             self._every(self._compaction_check_ms, self.compact))  # fmt: skip
+
+    def _compaction_check_ms(self) -> int:
+        backoff_ms = self._topics.configs.broker.get("log.cleaner.backoff.ms", self._settings.compaction_check_ms)
+        return max(BACKOFF_MS_MIN, int(backoff_ms))
 
     async def _every(
         self, interval_ms: Callable[[], int], work: Callable[[], Awaitable[None]], at_once: asyncio.Event | None = None
@@ -170,8 +176,11 @@ class Janitor:
         if self._pressure.rejection(partition.keys.log) is not None:
             log.warning("%s is not compacted now: Redis has no memory for the second copy.", partition.name)
             return False
+        settings = self._settings
+        if keys_bytes := self._topics.configs.broker.get("log.cleaner.dedupe.buffer.size"):
+            settings = settings.model_copy(update={"compaction_keys_bytes_max": int(keys_bytes)})
         try:
-            while await Compaction(self._storage, self._partitions, partition, self._settings, self.stats).run():
+            while await Compaction(self._storage, self._partitions, partition, settings, self.stats).run():
                 pass
         except KafkaError as error:
             self.stats.compactions_failed += 1

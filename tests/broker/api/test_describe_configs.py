@@ -9,6 +9,7 @@ import pytest
 from redbroker.broker.api.describe_configs import API
 from redbroker.errors import ErrorCode
 from redbroker.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
+from tests.support.errors import error_of
 from tests.support.worker import DirectWorker, only
 
 RESOURCE = API.request.struct("resources")
@@ -91,16 +92,53 @@ async def test_a_group_has_configs_even_if_it_does_not_exist(worker: DirectWorke
 
 async def test_a_dynamic_broker_config_applies_to_brokers_and_topics(worker: DirectWorker) -> None:
     await worker.topic("orders")
-    assert (await describe(worker, BROKER, "")).configs == []
     await worker.engine.topics.configs.change_broker({"log.retention.ms": "777"})
     default = by_name(await describe(worker, BROKER, ""))
     assert {name: (each.value, each.config_source) for name, each in default.items()} == {
-        "log.retention.ms": ("777", 3)
+        "log.retention.ms": ("777", 3),
+        "min.insync.replicas": ("1", 3),
     }
     broker = by_name(await describe(worker, BROKER, str(worker.broker.node_id)))["log.retention.ms"]
     assert (broker.value, broker.config_source) == ("777", 2)
     topic = by_name(await describe(worker, TOPIC, "orders"))["retention.ms"]
     assert (topic.value, topic.config_source) == ("777", 3)
+
+
+async def test_the_cluster_always_has_a_default_for_min_insync_replicas(worker: DirectWorker) -> None:
+    name, default = "min.insync.replicas", [("1", 3), ("1", 5)]
+    await worker.topic("orders")
+    await worker.topic("own", min_insync_replicas="1")
+    for kind, resource, sources in (
+        (TOPIC, "orders", default),
+        (TOPIC, "own", [("1", 1), *default]),
+        (BROKER, str(worker.broker.node_id), default),
+        (BROKER, "", default[:1]),
+    ):
+        [config] = (await describe(worker, kind, resource, [name], include_synonyms=True)).configs
+        assert (config.value, config.config_source) == sources[0]
+        assert [(each.value, each.source) for each in config.synonyms] == sources
+    assert name not in worker.engine.topics.configs.broker
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "wrong"),
+    [
+        ("log.cleaner.backoff.ms", "0", "-1"),
+        ("log.cleaner.dedupe.buffer.size", "2097152", "100"),
+        ("log.cleaner.io.max.bytes.per.second", "1.5E6", "fast"),
+        ("log.cleaner.threads", "2", "0"),
+        ("num.io.threads", "16", "many"),
+        ("transaction.partition.verification.enable", "false", "0"),
+    ],
+)
+async def test_what_is_dynamic_in_kafka_is_checked_and_read_back(
+    worker: DirectWorker, name: str, value: str, wrong: str
+) -> None:
+    change = worker.engine.topics.configs.change_broker
+    assert await error_of(change({name: wrong})) is ErrorCode.INVALID_REQUEST
+    await change({name: value})
+    [config] = (await describe(worker, BROKER, str(worker.broker.node_id), [name])).configs
+    assert (config.value, config.read_only, config.is_sensitive) == (value, False, False)
 
 
 async def test_an_unknown_broker_config_is_stored_but_its_value_is_not_returned(worker: DirectWorker) -> None:

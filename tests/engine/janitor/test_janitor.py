@@ -13,6 +13,7 @@ from redbroker.engine.log.log import Append
 from redbroker.engine.slots import key_slot
 from redbroker.wire.records import Record, build_batch
 from tests.support.clusters import a_cluster
+from tests.support.waiting import until
 
 
 async def put(engine: Engine, topic: Topic, count: int, partition: int = 0) -> None:
@@ -39,6 +40,18 @@ async def test_retention_and_compaction_run_in_the_background(valkey: Any) -> No
             while await entries(engine, short) or await entries(engine, compacted) > 11:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         assert engine.janitor.stats.compactions >= 1
+
+
+async def test_the_broker_configs_of_the_cleaner_apply_at_once(valkey: Any) -> None:
+    settings = Settings(storage_url=valkey.url, compaction_check_ms=3_600_000, compaction_dirty_bytes_min=0,
+                        metadata_refresh_ms=100)  # fmt: skip
+    async with Engine.open(settings) as engine:
+        topic = await engine.topics.create("compacted", 1, {"cleanup.policy": "compact"})
+        batches = [build_batch([Record(0, 1_000, b"%d" % (number % 50), b"", [])]) for number in range(100)]
+        await engine.log.append([Append.of(topic, 0, batch) for batch in batches], acks=1, timeout_ms=1_000)
+        keys_20 = {"log.cleaner.dedupe.buffer.size": "4096"}
+        await engine.topics.configs.change_broker({"log.cleaner.backoff.ms": "0", **keys_20})
+        await until(lambda: engine.janitor.stats.compactions >= 5)  # one for each 20 keys
 
 
 async def test_workers_share_the_partitions_and_take_over_from_each_other(valkey: Any) -> None:
