@@ -15,8 +15,8 @@ import orjson
 from redbroker.config import Settings, setting_name
 from redbroker.errors import ErrorCode, KafkaError, UsageError
 from redbroker.kafka_configs.tables import BROKER_CONFIGS, RULES
-from redbroker.kafka_configs.without_effect import WITHOUT_EFFECT
 from redbroker.kafka_configs.values import HIDDEN, as_text, without_units
+from redbroker.kafka_configs.without_effect import WITHOUT_EFFECT
 from redbroker.text_files import as_utf8, env_value
 
 FILE_BYTES_MAX = 1_048_576

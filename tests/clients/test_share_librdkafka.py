@@ -3,7 +3,6 @@
 It is the folder `tests` of librdkafka 2.16 or later, with the built program `test-runner`. Some parts are left out:
 
 * Tests with librdkafka's own mock of a cluster, and 0190, which needs a collector of metrics.
-* 0173, the end of a lock: RedBroker accepts late acknowledgements if no other member has acquired the records.
 * 0179, two of its parts: they expect that a response never has records of two partitions.
 """
 
@@ -25,7 +24,7 @@ TESTS = {
     "0173": (
         "second_consumer", "topic_partition", "produce", "pending_acks", "per_record", "multiple_commit",
         "async_callback", "partial_batch", "implicit_callback", "safe_api", "side_effects", "change_callback",
-        "reentrancy",
+        "reentrancy", "lock_",
     ),
     "0179": ("subscribe_unsubscribe", "mixed_acks"),
     "0184": ("",),

@@ -74,8 +74,9 @@ Events = list[PendingEvent]
 class Groups:
     """The groups of one key space: `engine.groups`.
 
-    `Maintenance` sets two callbacks. `on_unavailable` is called with a group's name if Redis did not respond for it.
-    `on_change` is called after this process changed a group, with True if it created it.
+    `Maintenance` sets three callbacks. `on_unavailable` is called with a group's name if Redis did not respond for it.
+    `on_change` is called after this process changed a group, with True if it created it. Requests that
+    depend on the members of groups await `catch_up` first, which removes those that have just expired.
     """
 
     def __init__(
@@ -94,6 +95,7 @@ class Groups:
         self.rebalances: dict[str, int] = {}  # for metrics: generations and group epochs that this process began
         self.on_unavailable: Callable[[str], None] = lambda name: None
         self.on_change: Callable[[str, bool], None] = lambda name, created: None
+        self.catch_up: Callable[[Iterable[str]], Awaitable[None]] = lambda names: asyncio.sleep(0)
         self.pauses = Pauses()
 
     def limit_patterns(self, visible: Visible) -> None:
@@ -108,6 +110,7 @@ class Groups:
 
         It may be cancelled at any time: the event stays applied, and the client's next request finds its result.
         """
+        await self.catch_up([name])
         response = await self.step(name, event)
         while isinstance(response, Delayed):
             cached = self._cached(name)
@@ -213,8 +216,9 @@ class Groups:
         group = ClassicGroup() if cached.group is None and offsets_only else cached.group
         return group, cached.version or b"0"
 
-    async def describe(self, names: Iterable[str]) -> list[Group | KafkaError | None]:
+    async def describe(self, names: Collection[str]) -> list[Group | KafkaError | None]:
         """`get` for many groups; a group whose Redis master does not respond has an error."""
+        await self.catch_up(names)
         return await values(map(self.get, names))
 
     async def delete(self, names: Sequence[str]) -> list[KafkaError | None]:
@@ -227,6 +231,7 @@ class Groups:
                 await self._shares.forget(name, read_topics)
             await self._delete(name, 0, b"")
 
+        await self.catch_up(names)
         return await values(map(delete, names))
 
     async def delete_unused(self, name: str, version: bytes) -> None:
@@ -244,6 +249,7 @@ class Groups:
 
     async def list(self, types: Collection[str] = (), states: Collection[str] = ()) -> list[ListedGroup]:
         """Every group, also those that only have offsets. The filters are those of ListGroups."""
+        await self.catch_up(self.listed.summaries)
         listed = [ListedGroup.read(name, text) for name, text in (await self.listed.read()).items()]
         types, states = {each.lower() for each in types}, {each.lower() for each in states}
         return [

@@ -7,6 +7,8 @@ A session may only expire if the member could send a heartbeat. So every member 
 takes a group over, Redis did not respond, this process was paused, or the server's clock jumped. That happens once
 after its last heartbeat, because dead members must go even if processes restart all the time. Other deadlines (to
 join, to sync, to revoke partitions) are extended by the time of the pause: see `Groups.extend_deadlines`.
+
+A check comes some milliseconds after the end of a session. A request in between waits for it: `Maintenance.catch_up`.
 """
 
 from __future__ import annotations
@@ -16,11 +18,12 @@ import itertools
 import logging
 import math
 import random
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
+from redbroker.background import Tasks
 from redbroker.engine.groups.group_list import summary
 from redbroker.engine.groups.group_types import GROUP_TYPES, is_subscribed
 from redbroker.engine.groups.offsets import NO_COMMIT, partition_of
@@ -56,6 +59,8 @@ LATER_S = 60.0
 """How often a group is checked that only a later version can maintain. Each time, there is a warning."""
 RECHECK_S = 10.0
 """How often a group without deadlines is checked: another worker may have changed it."""
+SESSION_S_MIN = 0.5
+"""The session of a new member is not shorter, unless group.min.session.timeout.ms allows it."""
 
 
 class GroupStatus(NamedTuple):
@@ -109,12 +114,16 @@ class Schedule:
     `sessions_valid`: since the last pause, every member has had a full session to send a heartbeat.
     """
 
-    __slots__ = ("clock_ms", "coordinated", "missing", "next_s", "offsets_s", "sessions_valid", "workers")
+    __slots__ = (
+        "clock_ms", "coordinated", "expiry_s", "missing", "next_s", "offsets_s", "sessions_valid", "turn", "workers",
+    )  # fmt: skip
 
     def __init__(self, offsets_s: float) -> None:
         self.workers: Sequence[Worker] | None = None  # the live workers that `coordinated` was computed from
         self.coordinated = self.sessions_valid = False
         self.next_s = 0.0
+        self.expiry_s = math.inf  # no session ends earlier, as far as this process knows
+        self.turn = asyncio.Lock()  # one check at a time
         self.offsets_s = offsets_s  # when to look for old offsets
         self.clock_ms: float | None = None  # the server's clock minus this process's
         self.missing = 0  # checks in a row that did not find the group
@@ -136,13 +145,15 @@ class Maintenance:
         self._loop = asyncio.get_running_loop()
         self._schedules: dict[str, Schedule] = {}
         self._refresh_s = 0.0
+        self._tasks = Tasks()
         groups.on_unavailable, groups.on_change = self._renew, self._check_soon
+        groups.catch_up = self.catch_up
         groups.pauses.on_long_pause = self._paused
 
     def _renew(self, name: str) -> None:
         """Redis did not respond for a group, so heartbeats may have failed: renew its sessions."""
         if schedule := self._schedules.get(name):
-            schedule.sessions_valid, schedule.next_s = False, 0.0
+            schedule.sessions_valid, schedule.next_s, schedule.expiry_s = False, 0.0, math.inf
 
     def _check_soon(self, name: str, created: bool) -> None:
         """This process changed a group, so a deadline may be earlier now."""
@@ -150,6 +161,7 @@ class Maintenance:
             self._schedule(name).sessions_valid = True
         if schedule := self._schedules.get(name):
             schedule.next_s = min(schedule.next_s, self._loop.time() + self._settings.group_tend_ms / 1000)
+            schedule.expiry_s = min(schedule.expiry_s, self._loop.time() + SESSION_S_MIN)
 
     def _paused(self, seconds: float) -> None:
         """The event loop did not run for a while, so heartbeats may be waiting: no member may expire yet."""
@@ -159,7 +171,7 @@ class Maintenance:
 
     async def run(self) -> None:
         """Check groups every `group_tend_ms`, and each group at its next deadline. Never returns."""
-        pause_checks = self._loop.create_task(self._groups.pauses.run())
+        self._tasks.start(self._groups.pauses.run())
         try:
             while True:
                 await self._until_next_round()
@@ -168,7 +180,19 @@ class Maintenance:
                 except KafkaError as error:
                     log.debug("Groups could not be maintained: %s", error)
         finally:
-            pause_checks.cancel()
+            self._tasks.cancel()
+
+    async def catch_up(self, names: Iterable[str]) -> None:
+        """Remove the members of these groups whose session has just ended, so that a request does not see them.
+
+        It only waits if this process coordinates such a group, and at most `LONG_S`.
+        """
+        if due := [name for name in names if self._may_have_expired(name)]:
+            await asyncio.wait([self._tasks.start(self._check_all(due, for_request=True))], timeout=LONG_S)
+
+    def _may_have_expired(self, name: str) -> bool:
+        schedule = self._schedules.get(name)
+        return schedule is not None and schedule.expiry_s <= self._loop.time() and self._schedule(name).coordinated
 
     async def _until_next_round(self) -> None:
         """Wait for `group_tend_ms`, and check the groups that have a deadline in this time."""
@@ -191,9 +215,9 @@ class Maintenance:
             self._schedules = {name: each for name, each in self._schedules.items() if name in listed}
         await self._check_all([name for name in self._groups.listed.summaries if self._is_due(name, now_s)])
 
-    async def _check_all(self, names: Sequence[str]) -> None:
+    async def _check_all(self, names: Sequence[str], *, for_request: bool = False) -> None:
         for some in portions(names, AT_ONCE):
-            await asyncio.gather(*map(self._check, some))
+            await asyncio.gather(*(self._check(name, for_request) for name in some))
 
     # --- one group -----------------------------------------------------------------------------------------------
 
@@ -221,20 +245,25 @@ class Maintenance:
             schedule.coordinated = coordinated
         return schedule
 
-    async def _check(self, name: str) -> None:
-        schedule = self._schedules[name]
+    async def _check(self, name: str, for_request: bool) -> None:
+        schedule = self._schedule(name)
         try:
-            await self._maintain(name, schedule)
+            async with schedule.turn:
+                if not for_request or self._may_have_expired(name):  # else the check before has done it
+                    await self._maintain(name, schedule)
         except KafkaError as error:
             later = error.code is ErrorCode.UNSUPPORTED_VERSION  # only a later version can read the group
             if later:
-                schedule.next_s = self._loop.time() + LATER_S
+                schedule.next_s, schedule.expiry_s = self._loop.time() + LATER_S, math.inf
             log.log(logging.WARNING if later else logging.DEBUG, "Group %r is not maintained: %s", name, error.message)
         except Exception:
             log.exception("Group %r could not be maintained", name)
 
     async def _maintain(self, name: str, schedule: Schedule) -> None:
+        began_s = self._loop.time()
         status = await self._read_status(name, schedule)
+        left_ms = status.next_session_ms - status.now_ms - 1  # the server's time is rounded down
+        schedule.expiry_s = began_s + left_ms / 1000 if status.next_session_ms > 0 else math.inf
         if status.version == b"0" and not status.has_offsets:
             schedule.missing += 1
             schedule.next_s = self._loop.time() + REFRESH_S

@@ -96,6 +96,7 @@ class Offsets:
         if transaction:
             names = (*names, keys.offset_transactions, keys.pending_offsets)
         if epoch < 0:
+            await self._groups.catch_up([name])
             await self._groups.listed.add_missing(name)
         instance = "" if instance_id is None else f"={instance_id}"
         new_group = await self._groups.write(
@@ -165,6 +166,7 @@ class Offsets:
 
         Raises GROUP_ID_NOT_FOUND, or NON_EMPTY_GROUP if the group has members that are not consumers.
         """
+        await self._groups.catch_up([name])
         for _ in range(DELETE_ATTEMPTS):
             group, version = await self._groups.get_versioned(name)
             if group is None or group.type == "share":

@@ -65,6 +65,7 @@ class ShareOffsets:
 
     async def _empty_group(self, name: str) -> ShareGroup:
         """A share group without members."""
+        await self._groups.catch_up([name])
         group = await self._groups.get(name)
         if not isinstance(group, ShareGroup):
             raise wrong_type("share") if group else KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"Group {name} not found.")
