@@ -21,8 +21,8 @@ from enum import IntEnum
 
 from redbroker.machines.streams.topology import InternalTopic, Subtopology, Topology, invalid, listed
 
-TASKS_MAX = 100_000
-"""A topology with more tasks is never ready. Otherwise a small request could occupy the assignor for minutes."""
+PARTITIONS_MAX = 100_000
+"""If its tasks read more partitions, a topology is never ready. A small request could occupy a worker for minutes."""
 
 
 class Status(IntEnum):
@@ -97,9 +97,9 @@ def decide(topology: Topology, existing: dict[str, int]) -> Configured:
     if missing := missing_topics(subtopologies, existing):
         message = f"Internal topics are missing: {listed(topic.name for topic in missing)}."
         return Configured(subtopologies, tasks, missing, (Status.MISSING_INTERNAL_TOPICS, message))
-    if (total := sum(tasks.values())) > TASKS_MAX:
+    if (total := sum(tasks[each.id] * len(each.sources) for each in subtopologies)) > PARTITIONS_MAX:
         raise PartitionsError(
-            f"The topology has {total} tasks, but a group can have {TASKS_MAX}."
+            f"The tasks would read {total} partitions, but the limit of a group is {PARTITIONS_MAX}."
             " fix: use topics with fewer partitions, or split the application"
         )
     return Configured(subtopologies, tasks)

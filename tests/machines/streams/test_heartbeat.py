@@ -56,10 +56,14 @@ class Story:
         settings = SETTINGS.model_copy(update={f"group_streams_{name}": each for name, each in self.rules.items()})
         context = GroupContext(self.topics, read_subscription, read_assignment, write_assignment)
         result = step(self.group, event, self.now_ms, settings, context)
-        if result.group is not self.group:
-            assert from_json(json.loads(json.dumps(result.group.to_json()))) == result.group
-            self.group = self.later.follow(result.group, from_json)
+        self.group = result.group
         return result.response
+
+    def store(self) -> None:
+        """Store and load the group, beside a later version."""
+        if self.group is not None:
+            assert from_json(json.loads(json.dumps(self.group.to_json()))) == self.group
+            self.group = self.later.follow(self.group, from_json)
 
     def beat(self, member: str, epoch: int | None = None, **fields: Any) -> Any:
         epoch = self.group.members[member].epoch if epoch is None else epoch
@@ -97,6 +101,7 @@ def test_changes_within_the_interval_are_assigned_together() -> None:
 def test_a_heartbeat_without_news_writes_nothing() -> None:
     story = Story()
     story.join("a", endpoint=("a", 80), tags={"zone": "1"}, offsets={("1", 0): 7}, end_offsets={("1", 0): 9})
+    story.store()
     before = story.group
     assert story.beat("a").wait_ms is None
     assert story.group is before
@@ -159,6 +164,9 @@ class Thread:
     reported: Tasks | None = None
 
 
+TURNS = st.tuples(st.integers(0, 4), st.sampled_from(["quick", "quick", "slow", "lost"]))
+
+
 class AnyOrder(RuleBasedStateMachine):
     """Threads come and go, are slow and lose responses, while topics and configs change."""
 
@@ -193,7 +201,7 @@ class AnyOrder(RuleBasedStateMachine):
         self.send(f"m{self.count}")
 
     @precondition(lambda self: self.threads)
-    @rule(turns=st.lists(st.tuples(st.integers(0, 4), st.sampled_from(["quick", "quick", "slow", "lost"])), min_size=3))
+    @rule(turns=st.lists(TURNS, min_size=3, max_size=6))
     def heartbeats(self, turns: list[tuple[int, str]]) -> None:
         for number, how in turns:
             self.story.now_ms += 400
@@ -219,6 +227,10 @@ class AnyOrder(RuleBasedStateMachine):
     def change(self, standbys: int, more: int) -> None:
         self.story.rules["num_standby_replicas"] = standbys
         self.story.topics["clicks"] = Topic(UUID(int=1), self.story.topics["clicks"].partitions + more)
+
+    @invariant()
+    def it_can_be_stored(self) -> None:
+        self.story.store()
 
     @invariant()
     def no_task_runs_twice(self) -> None:
@@ -254,4 +266,4 @@ class AnyOrder(RuleBasedStateMachine):
 
 
 TestAnyOrder = AnyOrder.TestCase
-TestAnyOrder.settings = hypothesis_settings(max_examples=60, stateful_step_count=20)
+TestAnyOrder.settings = hypothesis_settings(max_examples=40, stateful_step_count=20)

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.errors import ErrorCode, KafkaError
-from redbroker.machines.streams.internal_topics import TASKS_MAX, Configured, Status, configure
+from redbroker.machines.streams.internal_topics import PARTITIONS_MAX, Configured, Status, configure
 from redbroker.machines.streams.topology import Copartition, InternalTopic, Subtopology, Topology
 from tests.machines.streams.topologies import SOURCES, topologies
 
@@ -106,8 +106,9 @@ def test_partitions_that_nothing_determines(parts: list[Subtopology], words: str
 
 
 def test_a_topology_with_too_many_tasks_is_not_ready() -> None:
-    assert configured(part("a"), part("big"), big=TASKS_MAX - 2).ready
-    assert f"has {TASKS_MAX + 1} tasks" in configured(part("a"), part("big"), big=TASKS_MAX - 1).problem[1]
+    assert configured(part("a"), part("big"), big=PARTITIONS_MAX - 2).ready
+    assert "100001 partitions" in configured(part("a"), part("big"), big=PARTITIONS_MAX - 1).problem[1]
+    assert not configured(part("a big"), big=PARTITIONS_MAX - 1).ready
 
 
 def test_a_long_chain_in_the_worst_order_takes_linear_time() -> None:
