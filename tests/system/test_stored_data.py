@@ -18,6 +18,7 @@ from redbroker.engine.quorum.voter_file import Member, VoterFile
 from redbroker.machines.quorum.state import QuorumState
 from tests.support.command import command
 from tests.support.servers import Server, redis_binary
+from tests.system.stored import streams_group
 from tests.system.stored.cluster import GROUPS, TOPICS, a_worker, read_audit, until_forgotten
 from tests.system.stored.fixture import FIXTURES, a_folder, commands_of, finish, read, unpack
 
@@ -46,14 +47,14 @@ def server(request: pytest.FixtureRequest) -> Server:
 def load(folder: Path, server: Server) -> None:
     """Copy the data of the embedded server to another one.
 
-    The session of the static member ends later than there. Otherwise it could expire before the test has seen it.
+    The sessions of static members end later than there. Otherwise they could expire before the test has seen them.
     """
     reader = hiredis.Reader()
     reader.feed(commands_of(folder).read_bytes())
     server.commands(*map(tuple, iter(reader.gets, False)))
-    beats = GroupKeys("rb", "7").beats
-    for member in server.command("ZRANGE", beats, 0, -1):
-        server.command("ZADD", beats, int(time.time() + 300) * 1000, member)
+    for beats in (GroupKeys("rb", name).beats for name in ("7", streams_group.GROUP)):
+        for member in server.command("ZRANGE", beats, 0, -1):
+            server.command("ZADD", beats, int(time.time() + 300) * 1000, member)
 
 
 def differences(before: Any, now: Any, place: str = "") -> list[str]:

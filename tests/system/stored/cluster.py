@@ -37,6 +37,8 @@ from confluent_kafka import (
 
 import redbroker
 from examples.processes import Process
+from tests.system.stored import streams_group
+from tests.system.stored.streams_group import HAS_STREAMS_GROUPS
 
 HAS_ALL = "Job" in dir(redbroker)
 """Whether it is f633b629 or later. Its predecessors have no transactions, users, tiered topics, queues and streams."""
@@ -89,6 +91,8 @@ def a_worker(storage: str, bucket: Path, kept_ms: int = KEPT_MS) -> Iterator[Pro
         words += ["--listener", "open=plaintext://127.0.0.1:0", "--listener", "login=sasl_plaintext://127.0.0.1:0"]
     else:
         words += ["--port", "0"]
+    if HAS_STREAMS_GROUPS:
+        settings |= {"GROUP_STREAMS_SESSION_TIMEOUT_MS": 300_000, "GROUP_STREAMS_INITIAL_REBALANCE_DELAY_MS": 0}
     variables = {f"REDBROKER_{name}": str(value) for name, value in settings.items()}
     os.environ.update(variables)  # the first versions of Process have no argument for it
     try:
@@ -159,6 +163,8 @@ def fill(worker: Process, storage: str) -> None:
     if HAS_ALL:
         fill_transactions(address)
         fill_security(admin, storage)
+    if HAS_STREAMS_GROUPS:
+        streams_group.fill(address)
     if HAS_AUDIT:
         fill_audit(worker, storage)
     if (Path(redbroker.__file__).parent / "engine" / "lua" / "forget_worker.lua").exists():
@@ -505,7 +511,8 @@ def end_open(address: str) -> None:
 def finish(worker: Process, outputs: tuple[str, ...], *, has_all: bool) -> dict[str, Any]:
     """Write to what an earlier version has left, and return what clients see then."""
     address = worker.address
-    facts: dict[str, Any] = {"repeated": repeat(address, 9)}
+    facts = streams_group.resume(address) if HAS_STREAMS_GROUPS else {}
+    facts["repeated"] = repeat(address, 9)
     producer = Producer(client(address, linger_ms=5))
     written = sorted(TOPICS.keys() - {"expired", "gone"})
     for name in written:
