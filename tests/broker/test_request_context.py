@@ -19,7 +19,9 @@ from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker
 
 CHANGING = {Operation.CREATE, Operation.DELETE, Operation.ALTER, Operation.ALTER_CONFIGS, Operation.CLUSTER_ACTION}
-CHANGE_NOTHING = {"AddPartitionsToTxn", "ElectLeaders"}
+CHANGE_NOTHING = {
+    "AddPartitionsToTxn", "AlterPartitionReassignments", "AlterReplicaLogDirs", "ElectLeaders", "UpdateFeatures",
+}  # fmt: skip
 CONFIG = {"name": "retention.ms", "value": "5", "config_operation": 0}
 CONFIGS = {"resources": [{"resource_type": 2, "resource_name": "orders", "configs": [CONFIG]}], "validate_only": False}
 ACL = {

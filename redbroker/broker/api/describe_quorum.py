@@ -1,4 +1,4 @@
-"""DescribeQuorum: Returns the voters that select the Redis masters, as Kafka returns its controllers.
+"""DescribeQuorum: Returns the voters as Kafka returns its controllers. Without voters, it returns the Redis master.
 
 * The worker asks all voters. Clients expect exactly the topic `__cluster_metadata` with partition 0.
 * Node ids of voters begin after `VOTER_IDS`, apart from those of workers. Voter 2 is node 10002.
@@ -8,7 +8,8 @@
   this for about a second.
 * `redbroker cluster` adds and removes voters. AddRaftVoter is missing, because Kafka's tool needs the folder of a Kafka
   controller for it.
-* Without voters, the error is UNSUPPORTED_VERSION. Kafka's clients report it as an API that the cluster does not have.
+* Without voters, the master that stores the list of topics is the only voter, with the node id `VOTER_IDS`. Its offset
+  grows with each change of topics or configs. While it does not reply, no voter leads.
 * v1 adds timestamps: when a voter last replied to the leader, and until when it had the newest state. v2 adds messages,
   and the addresses of the voters. These speak the protocol of Redis.
 """
@@ -21,6 +22,7 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.admin import short_message
 from redbroker.engine.storage import read_address
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.quorum.report import QuorumReport
@@ -84,27 +86,37 @@ UNKNOWN = -1
 
 @API
 async def describe_quorum(request: Any, ctx: RequestContext) -> Any:
-    report = await ctx.engine.storage.ask_voters(ctx.settings.storage_timeout_ms / 1000)
-    if report is None:
-        raise KafkaError(
-            ErrorCode.UNSUPPORTED_VERSION, "This cluster has no voters. Only storage_url redis+voters://… has some."
-        )
     wanted = [(topic.topic_name, each.partition_index) for topic in request.topics for each in topic.partitions]
     if wanted != [METADATA]:
         return rejected(request, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "Only __cluster_metadata-0 has voters.")
+    report = await ctx.engine.storage.ask_voters(ctx.settings.storage_timeout_ms / 1000)
+    if report is None:
+        return await only_master(request, ctx)
     leader = report.leader
     if leader is None or leader not in report.voters:  # it has just failed, or a command leads
         return rejected(request, ErrorCode.NOT_LEADER_OR_FOLLOWER, "No voter leads now.")
-    nodes = []
-    for voter, text in report.state.voters.items():
-        address = read_address(text)
-        nodes.append(Node(VOTER_IDS + voter, [Listener(LISTENER, address.host, address.port)]))
+    nodes = [
+        Node(VOTER_IDS + voter, [Listener(LISTENER, *read_address(at))]) for voter, at in report.state.voters.items()
+    ]
     return Response(topics=[TopicResult(METADATA[0], [described(report, leader)])], nodes=nodes)
 
 
 @API.on_error
 def error_response(request: Any, error: KafkaError, version: int) -> Any:
     return Response(error_code=error.code, error_message=error.message)
+
+
+async def only_master(request: Any, ctx: RequestContext) -> Any:
+    """Return the response of a cluster without voters."""
+    try:
+        master, version = await ctx.engine.topics.stored_version()
+    except KafkaError as error:
+        return rejected(request, ErrorCode.NOT_LEADER_OR_FOLLOWER, short_message(error))
+    now_ms = int(time() * 1000)
+    voter = Voter(VOTER_IDS, log_end_offset=version, last_fetch_timestamp=now_ms, last_caught_up_timestamp=now_ms)
+    partition = PartitionResult(leader_id=VOTER_IDS, leader_epoch=0, high_watermark=version, current_voters=[voter])
+    node = Node(VOTER_IDS, [Listener("REDIS", *master)])
+    return Response(topics=[TopicResult(METADATA[0], [partition])], nodes=[node])
 
 
 def described(report: QuorumReport, leader: int) -> Any:

@@ -114,16 +114,21 @@ def check_assignments(assignments: Sequence[Sequence[int]], workers: Workers) ->
     """
     live = {worker.node_id for worker in workers.live()}
     for brokers in assignments:
-        if not brokers:
-            raise invalid_assignment("The manual partition assignment includes an empty replica list.")
-        if len(set(brokers)) < len(brokers):
-            raise invalid_assignment("The manual partition assignment names a broker more than once.")
-        if unknown := set(brokers) - live:
-            raise invalid_assignment(
-                f"The manual partition assignment includes broker {min(unknown)}, but no such broker is registered."
-            )
+        check_replicas(brokers, live)
         if len(brokers) != len(assignments[0]):
             raise invalid_assignment("The partitions of the manual assignment have different numbers of replicas.")
+
+
+def check_replicas(brokers: Sequence[int], known: set[int]) -> None:
+    """Raise INVALID_REPLICA_ASSIGNMENT unless the replicas of a partition are some of the `known` nodes, each once."""
+    if not brokers:
+        raise invalid_assignment("The manual partition assignment includes an empty replica list.")
+    if len(set(brokers)) < len(brokers):
+        raise invalid_assignment("The manual partition assignment names a broker more than once.")
+    if unknown := set(brokers) - known:
+        raise invalid_assignment(
+            f"The manual partition assignment includes broker {min(unknown)}, but no such broker is registered."
+        )
 
 
 def invalid_assignment(message: str) -> KafkaError:

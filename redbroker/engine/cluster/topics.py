@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from redbroker.engine.cluster.changes import Changes, Note
     from redbroker.engine.cluster.durability import Durability
     from redbroker.engine.keys import MetaKeys
-    from redbroker.engine.storage import Storage
+    from redbroker.engine.storage import Address, Storage
 
 log = logging.getLogger(__name__)
 
@@ -303,6 +303,12 @@ class Topics(TopicCache):
         return after
 
     # --- reload --------------------------------------------------------------------------------------------
+
+    async def stored_version(self) -> tuple[Address, int]:
+        """Return the master that stores topics and configs, and the version that it has now."""
+        key = self._keys.versions
+        version = await self._storage.call(key, "HGET", key, "topics")
+        return self._storage.master_of(key), int(version or 0)
 
     def changed(self) -> None:
         """Reload soon, because another process has changed something."""

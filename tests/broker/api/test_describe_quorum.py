@@ -8,19 +8,20 @@ from typing import Any
 import anyio
 
 from redbroker.broker.api.describe_quorum import API
+from redbroker.config import Settings
+from redbroker.engine import Engine
 from redbroker.errors import ErrorCode
 from tests.support.quorum import Quorum
+from tests.support.servers import Server
 from tests.support.worker import DirectWorker, only
 
 TIMEOUT_S = 10
 
 
-async def describe(
-    worker: DirectWorker, version: int = 2, topic: str = "__cluster_metadata", partition: int = 0
-) -> Any:
+async def describe(worker: DirectWorker) -> Any:
     struct = API.request.struct
-    wanted = struct("topics")(topic, [struct("topics.partitions")(partition)])
-    return await worker.send(API, version, topics=[wanted])
+    wanted = struct("topics")("__cluster_metadata", [struct("topics.partitions")(0)])
+    return await worker.send(API, 2, topics=[wanted])
 
 
 async def describe_led(worker: DirectWorker) -> tuple[Any, Any]:
@@ -58,12 +59,25 @@ async def test_another_voter_leads_when_the_leader_has_failed(quorum: Quorum, vo
     assert after.high_watermark in offsets.values()
 
 
-async def test_no_other_topic_has_voters(voted: DirectWorker) -> None:
-    for version in range(3):
-        response = await describe(voted, version, "orders", 7)
+async def test_without_voters_the_master_is_the_only_one_and_its_offset_grows(workers: list[DirectWorker]) -> None:
+    before = -1
+    for number in range(3):
+        response = await describe(workers[0])
         partition = only(response, "topics", "partitions")
-        assert (partition.partition_index, partition.error_code) == (7, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+        voter = only(partition, "current_voters")
+        assert (partition.error_code, partition.leader_id, voter.replica_id) == (ErrorCode.NONE, 10_000, 10_000)
+        assert partition.high_watermark == voter.log_end_offset > before
+        before = partition.high_watermark
+        await workers[1].topic(f"topic{number}")
+    listener = only(response, "nodes", "listeners")
+    assert f"{listener.host}:{listener.port}" in workers[0].settings.storage_url
 
 
-async def test_without_voters_the_api_is_unsupported(worker: DirectWorker) -> None:
-    assert (await describe(worker)).error_code == ErrorCode.UNSUPPORTED_VERSION
+async def test_without_voters_none_leads_while_the_master_is_away() -> None:
+    with Server() as server:
+        settings = Settings(storage_url=server.url, storage_retry_ms=100)
+        async with Engine.open(settings) as engine:
+            server.kill()
+            response = await describe(DirectWorker(engine, settings))
+    partition = only(response, "topics", "partitions")
+    assert (partition.error_code, partition.leader_id) == (ErrorCode.NOT_LEADER_OR_FOLLOWER, -1)
