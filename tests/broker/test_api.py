@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import re
 import uuid
+from pathlib import Path
 
 import pytest
 
 from redbroker.broker.api import APIS, Api, load, span
 from redbroker.broker.api.__main__ import table
 from redbroker.errors import ErrorCode, KafkaError
+from tests.support.kafka_jars import jars, tool
 from tests.support.requests import VALUES, error_codes, filled
 from tests.support.worker import DirectWorker
 
 load()
+
+KAFKA = [line.split() for line in Path(__file__).with_name("kafka-4.4-apis.txt").read_text().splitlines()[1:]]
 
 
 @pytest.mark.parametrize("api", APIS.values(), ids=lambda api: api.name)
@@ -60,6 +65,32 @@ def test_a_version_range_may_be_a_single_version() -> None:
 
 
 def test_the_table_has_one_row_per_api_in_the_order_of_keys() -> None:
-    rows = [line for line in table().splitlines() if line.startswith("| ") and line[2].isdigit()]
-    assert [int(row.split("|")[1]) for row in rows] == sorted(APIS)
+    assert [int(key) for key in re.findall(r"^\| (\d+) \|", table(), re.MULTILINE)] == sorted(APIS)
     assert "| 0 | Produce | 3-13 (0-13) |" in table()
+
+
+def test_every_api_and_version_of_kafka_is_in_exactly_one_table() -> None:
+    missing = []
+    for key, name, *versions in KAFKA:
+        api = APIS.get(int(key))
+        if api is None:
+            missing.append(f"{key} {name}")
+        else:
+            low, high = map(int, versions)
+            assert api.name == name
+            missing += [f"{key} {name} v{each}" for each in range(low, high + 1) if not api.low <= each <= api.high]
+    cells = re.findall(r"^\| (\d.*?) \|", table().partition("## Missing APIs")[2], re.MULTILINE)
+    assert sorted(", ".join(cells).split(", ")) == sorted(missing)
+
+
+@pytest.mark.matrix
+@pytest.mark.timeout(600)
+def test_the_list_of_apis_is_that_of_kafka(tmp_path: Path) -> None:
+    folder = jars()
+    if isinstance(folder, str):
+        pytest.skip(folder)
+    (source := tmp_path / "Apis.java").write_text("""class Apis { public static void main(String[] words) {
+        for (var key : org.apache.kafka.common.protocol.ApiKeys.values()) System.out.println(key.id + " " + key.name
+            + (key.hasValidVersion() ? " " + key.oldestVersion() + " " + key.latestVersion(false) : ""));
+    } }""")
+    assert [line.split() for line in tool(folder, str(source)).stdout.splitlines()] == KAFKA
