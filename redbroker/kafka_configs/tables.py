@@ -328,9 +328,6 @@ BROKER_CONFIGS: Mapping[str, Config] = {
         *_limits(),
         *OWN_DYNAMIC.values(),
         *WITHOUT_EFFECT.values(),
-        *(Config(name, LONG, None, "Bytes per second for a reassignment. No effect.", whole(0, LONG_MAX))
-          for name in ("follower.replication.throttled.rate", "leader.replication.throttled.rate",
-                       "replica.alter.log.dirs.io.max.bytes.per.second")),  # tools wait until they can read them
         _broker("advertised.listeners", LIST, None, "Addresses that clients connect to."),
         _broker("authorizer.class.name", STRING, "", "Class that checks permissions. Empty: everything is allowed."),
         _broker("auto.leader.rebalance.enable", BOOLEAN, "true", "Leaders are always spread over the live workers."),

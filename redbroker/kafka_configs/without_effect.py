@@ -15,12 +15,13 @@ BOOLEAN, INT, LONG, DOUBLE = ConfigType.BOOLEAN, ConfigType.INT, ConfigType.LONG
 _THREADS = "a worker has one event loop. Start more workers instead"
 _CLEANER = "a worker compacts one partition at a time, in a limited share of its time"
 _TIER = "the workers decide how they use the bucket"
+_MOVES = "partitions are never moved"
 _BUFFERS = "Redis stores the state of groups"
 
 
 def _config(name: str, type_: ConfigType, default: object, reason: str, least: int = 1) -> Config:
     check = {BOOLEAN: boolean, DOUBLE: decimal}.get(type_) or integer(type_, least)
-    return Config(name, type_, str(default), f"No effect: {reason}.", check)
+    return Config(name, type_, None if default is None else str(default), f"No effect: {reason}.", check)
 
 
 WITHOUT_EFFECT: Mapping[str, Config] = {
@@ -28,7 +29,9 @@ WITHOUT_EFFECT: Mapping[str, Config] = {
     for config in (
         _config("background.threads", INT, 10, _THREADS),
         _config("follower.fetch.last.tiered.offset.enable", BOOLEAN, "false", "Redis replicates the data"),
+        _config("follower.replication.throttled.rate", LONG, None, _MOVES, least=0),
         _config("group.coordinator.cached.buffer.max.bytes", INT, 1_048_588, _BUFFERS, least=524_288),
+        _config("leader.replication.throttled.rate", LONG, None, _MOVES, least=0),
         _config("log.cleaner.io.buffer.load.factor", DOUBLE, 0.9, _CLEANER),
         _config("log.cleaner.io.buffer.size", INT, 524_288, _CLEANER, least=0),
         _config("log.cleaner.io.max.bytes.per.second", DOUBLE, "1.7976931348623157E308", _CLEANER),
@@ -47,6 +50,7 @@ WITHOUT_EFFECT: Mapping[str, Config] = {
         _config("remote.log.manager.fetch.max.bytes.per.second", LONG, LONG_MAX, _TIER),
         _config("remote.log.manager.follower.thread.pool.size", INT, 2, _TIER),
         _config("remote.log.reader.threads", INT, 10, _TIER),
+        _config("replica.alter.log.dirs.io.max.bytes.per.second", LONG, None, _MOVES, least=0),
         _config("share.coordinator.cached.buffer.max.bytes", INT, 1_048_588, _BUFFERS, least=524_288),
         _config("transaction.partition.verification.enable", BOOLEAN, "true", "workers always verify partitions"),
     )
