@@ -55,7 +55,10 @@ class WireClient:
 def _structs(struct: Struct, fields: dict[str, Any]) -> dict[str, Any]:
     """Return the fields with dicts replaced by the structs of the API."""
     inner = {each.name: each.struct for each in struct.fields if each.struct is not None}
-    return {
-        name: [inner[name].cls(**_structs(inner[name], each)) for each in value] if name in inner and value else value
-        for name, value in fields.items()
-    }
+
+    def built(struct: Struct, value: Any) -> Any:
+        if isinstance(value, dict):
+            return struct.cls(**_structs(struct, value))
+        return [built(struct, each) for each in value]
+
+    return {name: built(inner[name], value) if name in inner and value else value for name, value in fields.items()}

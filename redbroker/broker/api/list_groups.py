@@ -4,6 +4,7 @@
   broker and merge the responses, so they see each group once.
 * v1 adds throttle_time_ms, v3 is flexible, v4 adds states and a filter for them (KIP-518), v5 types and a filter for
   them (KIP-848). Filters ignore case. An unknown state or type matches no group.
+* The filter for NotReady is `not_ready` in Kafka. Here, `NotReady` also matches, because Kafka's own clients send it.
 """
 
 from __future__ import annotations
@@ -63,5 +64,5 @@ async def list_groups(request: Any, ctx: RequestContext) -> Any:
 
 def matching(names: Iterable[str], wanted: Iterable[str]) -> list[str]:
     """Return the names that are wanted, and ignore case."""
-    lower = {each.lower() for each in wanted}
+    lower = {each.lower().replace("not_ready", "notready") for each in wanted}
     return [name for name in names if name.lower() in lower]

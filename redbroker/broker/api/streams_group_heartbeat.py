@@ -4,6 +4,7 @@
 * The worker creates missing internal topics with the rights of the client. If it cannot, the status has the reason.
 * The response contains the member's tasks if it joins, or if they changed. Unlike Kafka, it also has them if the member
   reports other ones: a response may be lost with its worker, and the member would never learn of its tasks.
+* Unlike in Kafka, a static member can repeat its join with the same member id.
 * If the member waits for tasks, its heartbeat interval is shorter.
 * v1 adds the status MISSING_CLIENT_TAGS. As in Kafka without a plugin, the description of a topology is never required.
 """

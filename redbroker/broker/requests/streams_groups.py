@@ -77,6 +77,7 @@ def event_of(request: Any, topology: Topology | None, ctx: RequestContext) -> St
         rebalance_timeout_ms=request.rebalance_timeout_ms,
         topology=topology,
         owned=None if request.active_tasks is None else Tasks(*map(tasks_of, owned)),
+        subtopologies=frozenset(each.subtopology_id for entries in owned for each in entries or ()),
         process_id=request.process_id,
         endpoint=None if endpoint is None else (endpoint.host, endpoint.port),
         tags=None if tags is None else {each.key: each.value for each in tags},
@@ -92,9 +93,10 @@ def event_of(request: Any, topology: Topology | None, ctx: RequestContext) -> St
 def invalid_field(request: Any, settings: Settings) -> str | None:
     """Return an error message if the fields do not fit the member epoch or each other, or if they are too large."""
     owned = request.active_tasks, request.standby_tasks, request.warmup_tasks
-    if not request.member_id:
-        return "The member id is missing."
-    if request.member_epoch == 0 and request.rebalance_timeout_ms < 0:
+    for name in ("group_id", "member_id", "instance_id", "rack_id"):
+        if (text := getattr(request, name)) is not None and not text.strip():
+            return f"The {name.replace('_', ' ')} must not be empty or blank."
+    if request.member_epoch == 0 and request.rebalance_timeout_ms == -1:
         return "A member that joins must set the rebalance timeout."
     if request.member_epoch == 0 and any(each is None or each for each in owned):
         return "A member that joins must set its active, standby and warm-up tasks to empty lists."

@@ -123,7 +123,7 @@ class Offsets:
         If `stable`, a partition with a pending offset of an open transaction has `UNSTABLE` (KIP-447).
 
         With `epoch` >= 0 (OffsetFetch v9), the member of a consumer group is checked: UNKNOWN_MEMBER_ID,
-        STALE_MEMBER_EPOCH.
+        STALE_MEMBER_EPOCH. In a streams group, a `member_id` suffices for that.
         """
         fields = [] if partitions is None else [field(each) for each in partitions]
         found = await self._read(name, member_id or "", epoch, int(partitions is None), int(stable), *fields)

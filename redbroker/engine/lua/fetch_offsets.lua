@@ -12,8 +12,8 @@
 -- ERRORS   UNKNOWN_MEMBER_ID FENCED_INSTANCE_ID STALE_MEMBER_EPOCH ILLEGAL_GENERATION
 -- USES     reject session
 
-local group_type = epoch >= 0 and redis.call('HGET', head, 'type')
-if group_type == 'consumer' or group_type == 'streams' then
+local group_type = (epoch >= 0 or member_id ~= '') and redis.call('HGET', head, 'type')
+if group_type == 'consumer' and epoch >= 0 or group_type == 'streams' then
   local session, rejected = session_of(head, sessions, member_id, '')
   if rejected then return rejected end
   if epoch ~= session.epoch then

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 class StreamsHeartbeat:
     """A heartbeat of a member. None and -1 mean unchanged. Returns `StreamsResponse`.
 
-    `topology` is set if it joins. `owned`: the tasks that it runs now. `shutdown` asks all members to stop.
+    `topology` is set if it joins. `owned`: the tasks that it runs now; it lists them by `subtopologies`, which may be
+    without tasks. `shutdown` asks all members to stop.
     """
 
     member_id: str
@@ -41,6 +42,7 @@ class StreamsHeartbeat:
     rebalance_timeout_ms: int = -1
     topology: Topology | None = None
     owned: Tasks | None = None
+    subtopologies: frozenset[str] = frozenset()
     process_id: str | None = None
     endpoint: tuple[str, int] | None = None
     tags: Mapping[str, str] | None = None
@@ -90,6 +92,8 @@ def step(group: Any, event: Event, now_ms: int, settings: Settings, context: Gro
                 result = heartbeat(joined, member, event, now_ms, settings, context)
                 return result if group else as_first(result)
             case StreamsHeartbeat():
+                if event.member_epoch < 0 and event.shutdown and group and group.members and not group.shutdown_by:
+                    group = replace(group, shutdown_by=event.member_id)  # also if the group has removed the member
                 member = find_member(group.members if group else {}, event.member_id, event.instance_id)
                 if event.member_epoch < 0:
                     return leave(group, member, event)
@@ -143,9 +147,9 @@ def join(
 
 
 def as_first(result: Step) -> Step:
-    """As in Kafka, the epoch of the endpoints is 0 after the first heartbeat of a group."""
+    """As in Kafka, the first heartbeat of a group changes neither the epoch of its endpoints nor `shutdown_by`."""
     group, response = (replace(each, endpoints_epoch=0) for each in (result.group, result.response))
-    return replace(result, group=group, response=response)
+    return replace(result, group=replace(group, shutdown_by=None), response=response)
 
 
 def check_epoch(member: Member, event: StreamsHeartbeat) -> None:
@@ -164,8 +168,6 @@ def check_epoch(member: Member, event: StreamsHeartbeat) -> None:
 
 def leave(group: StreamsGroup, member: Member, event: StreamsHeartbeat) -> Step:
     """A member leaves. A static member that leaves temporarily keeps its tasks until its session expires."""
-    if event.shutdown and group.shutdown_by is None:
-        group = replace(group, shutdown_by=member.id)
     response = StreamsResponse(event.member_epoch)
     if event.member_epoch != LEAVE_STATIC:
         return Step(remove_members(group, {member.id}), response)
@@ -183,7 +185,7 @@ def heartbeat(
     """Apply the heartbeat of a member that is in the group, or that joins it."""
     member = updated_member(known, event)
     group = updated_group(before, member, now_ms, settings, context)
-    check_tasks(group, event.owned)
+    check_tasks(group, event)
     due_ms = group.delayed_until_ms or group.target_ms + settings.group_streams_assignment_interval_ms
     if group.epoch > group.target_epoch and (now_ms >= due_ms or not (group.target_ms or group.delayed_until_ms)):
         group = new_target(group, now_ms)
@@ -222,7 +224,7 @@ def updated_member(member: Member, event: StreamsHeartbeat) -> Member:
         event.client_host,
         event.instance_id or known.instance_id,
         event.rack_id or known.rack_id,
-        known.rebalance_timeout_ms if event.rebalance_timeout_ms < 0 else event.rebalance_timeout_ms,
+        known.rebalance_timeout_ms if event.rebalance_timeout_ms == -1 else max(0, event.rebalance_timeout_ms),
         known.topology_epoch if event.topology is None else event.topology.epoch,
         known.process_id if event.process_id is None else event.process_id,
         event.endpoint if event.member_epoch == 0 else event.endpoint or known.endpoint,
@@ -243,7 +245,8 @@ def updated_group(
     topics, _ = resolve(group.topology.topics, (), context.catalogue)
     configs = settings.group_streams_num_standby_replicas, settings.group_streams_rack_aware_assignment_tags
     known = group.members.get(member.id)
-    changed = known is None or placement(known.client) != placement(member.client)
+    static = member.instance_id is not None
+    changed = known is None or placement(known.client, static) != placement(member.client, static)
     changed = changed or topics != group.topics or configs != (group.standby_replicas, group.required_tags)
     delay_ms = 0 if group.members else settings.group_streams_initial_rebalance_delay_ms
     return replace(
@@ -259,17 +262,15 @@ def updated_group(
     )
 
 
-def placement(client: Client) -> object:
+def placement(client: Client, static: bool) -> object:
     """What leads to a new assignment if it changes. A static member can return at another host without one."""
-    if client.instance_id is None:
-        return client
-    return client.topology_epoch, client.rack_id, client.tags, client.process_id
+    return (client.topology_epoch, client.rack_id, client.tags, client.process_id) if static else client
 
 
-def check_tasks(group: StreamsGroup, owned: Tasks | None) -> None:
+def check_tasks(group: StreamsGroup, event: StreamsHeartbeat) -> None:
     """Raise INVALID_REQUEST if a member reports a task that the topology does not have."""
-    if owned is not None and group.configured.ready:
-        for subtopology, number in frozenset[Task]().union(*owned):
+    if event.owned is not None and group.configured.ready:
+        for subtopology, number in {(each, 0) for each in event.subtopologies}.union(*event.owned):
             if not 0 <= number < group.configured.tasks.get(subtopology, 0):
                 message = f"The topology has no task {subtopology[:100]}_{number}."
                 raise KafkaError(ErrorCode.INVALID_REQUEST, message)

@@ -151,8 +151,13 @@ def advance(
 
 
 def free_tasks(member: Member, target: Tasks, others: Iterable[Member]) -> Tasks:
-    """The tasks of its target that a member does not have yet, and can get now."""
-    active, standby = target.active - member.assigned.active, target.standby - member.assigned.standby
+    """The tasks of its target that a member does not have yet, and can get now.
+
+    As in Kafka, a task that it has just revoked returns with the next heartbeat.
+    """
+    revoked = member.revoking.active | member.revoking.standby
+    active = target.active - member.assigned.active - revoked
+    standby = target.standby - member.assigned.standby - revoked
     for other in others:
         for held in (other.assigned, other.revoking):
             active -= held.active
