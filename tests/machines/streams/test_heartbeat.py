@@ -188,6 +188,8 @@ class AnyOrder(RuleBasedStateMachine):
             assert response.code in (ErrorCode.FENCED_MEMBER_EPOCH, ErrorCode.UNKNOWN_MEMBER_ID), response
             self.threads[name] = Thread(thread.process, thread.instance_id)
         elif not lost:
+            if response.assigned == thread.running != thread.wanted:
+                thread.reported = None  # Kafka Streams finishes the change that it has begun, and reports it
             thread.epoch, thread.wanted = response.member_epoch, response.assigned or thread.wanted
 
     def pick(self, number: int) -> str:
