@@ -26,7 +26,7 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import Draining, RequestContext
-from redbroker.broker.requests.admin import short_message
+from redbroker.broker.requests.admin import refresh_topics, short_message
 from redbroker.broker.requests.share_acknowledgements import acknowledge, check_member
 from redbroker.broker.requests.topic_lookup import find_topics, outdated, with_partition
 from redbroker.broker.state.share_sessions import BEGIN, END, Partition, ShareSession
@@ -159,6 +159,8 @@ async def session_of(request: Any, ctx: RequestContext) -> ShareSession:
         [(topic.topic_id, number) for topic in request.forgotten_topics_data for number in topic.partitions],
         UNKNOWN_MAX + sum(topic.partitions for topic in ctx.engine.topics.all().values()),
     )
+    if request.share_session_epoch == BEGIN:
+        await refresh_topics(ctx)  # the configs of the group may just have been set at another worker
     return session
 
 

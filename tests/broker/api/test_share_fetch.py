@@ -181,6 +181,15 @@ async def test_a_fetch_with_a_late_acknowledgement_acquires_the_record_again(
     assert [each.delivery_count for each in partition.acquired_records] == [2]
 
 
+async def test_a_new_session_has_the_configs_that_were_set_at_another_worker(
+    worker: DirectWorker, topic: Topic, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(worker.engine.topics, "changed", lambda: None)  # the notification is late
+    async with Engine.open(worker.settings) as other:
+        await other.topics.configs.change_group("g", {"share.record.lock.duration.ms": "3000"})
+        assert (await Member(worker, topic).fetch(max_records=0)).acquisition_lock_timeout_ms == 3000
+
+
 async def test_a_group_config_forbids_to_renew_locks(worker: DirectWorker, topic: Topic) -> None:
     await worker.engine.topics.configs.change_group("g", {"share.renew.acknowledge.enable": "false"})
     await put(topic, worker, b"0")
