@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import warnings
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -173,11 +174,24 @@ class Source:
     async def committed(self) -> dict[str, dict[TopicPartition, int] | KafkaError]:
         """The committed offsets of all groups. They have no metadata, because librdkafka returns it incorrectly."""
         listed = await self._answer(self._admin.list_consumer_groups(request_timeout=TIMEOUT_S))
-        names = [group.group_id for group in listed.valid]
+        names = sorted({group.group_id for group in listed.valid} | await self._other_groups())
         found: dict[str, dict[TopicPartition, int] | KafkaError] = {}
         for some in portions(names, GROUPS_AT_ONCE):
             found.update(zip(some, await asyncio.gather(*map(self._committed_by, some)), strict=True))
         return found
+
+    async def _other_groups(self) -> set[str]:
+        """The groups that do not use the classic protocol, which describes them as Dead.
+
+        Streams groups (KIP-1071) are among them. `list_consumer_groups` leaves them out, but an older call finds them.
+        """
+        warnings.filterwarnings("ignore", r"list_groups\(\) is deprecated", DeprecationWarning)
+        try:
+            described = await self._checked(asyncio.to_thread(self._admin.list_groups, timeout=TIMEOUT_S))
+        except KafkaError as error:  # one broker that is down must not stop the other groups
+            log.warning("The offsets of streams groups are not copied this time: %s", error.message)
+            return set()
+        return {group.id for group in described if group.state == "Dead"}
 
     async def commit(self, group: str, offsets: Mapping[TopicPartition, int]) -> None:
         """Commit offsets for a group that has no members in Kafka."""
@@ -193,7 +207,7 @@ class Source:
         [answer] = self._admin.list_consumer_group_offsets([request], request_timeout=TIMEOUT_S).values()
         found = await self._caught(answer)
         if isinstance(found, KafkaError):
-            return found
+            return {} if found.code is ErrorCode.GROUP_ID_NOT_FOUND else found  # a share group has no offsets
         return {
             TopicPartition(each.topic, each.partition): each.offset
             for each in found.topic_partitions

@@ -24,6 +24,7 @@ from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append, Bounds
 from redbroker.errors import ErrorCode, KafkaError, UsageError
+from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.operations.mirror import config_copy, copies
 from redbroker.operations.mirror import mirror as module
 from redbroker.operations.mirror.group_copy import GroupCopy
@@ -34,6 +35,7 @@ from redbroker.types import TopicPartition
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server
 from tests.support.signs import until_called
+from tests.support.streams_members import join_streams, leave_streams
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
 from tests.support.whole_log import read_all
@@ -479,6 +481,22 @@ async def test_groups_of_a_finished_topic_can_stay_in_kafka(
         await until_called(Mirror, "refresh")
     assert await offsets_of(here, "billing") == [7]
     assert "delete" not in caplog.text
+
+
+async def test_the_offsets_of_a_streams_group_are_copied(
+    running_kafka: Kafka, there: Engine, here: Engine, valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    """librdkafka does not list it as a consumer group, and neither a share group, which has nothing to copy."""
+    await put(there, await there.topics.create("orders", 1), count=10)
+    await join_streams(there, "counter", "a", commit=7)
+    await leave_streams(there, "counter", "a")
+    for epoch in (0, -1):
+        await there.groups.share_heartbeat("jobs", ShareHeartbeat("a", epoch, topics=("orders",)))
+    await finish(valkey, running_kafka)
+    await here.topics.reload()
+    await join_streams(here, "counter", "b")
+    assert await offsets_of(here, "counter") == [7]
+    assert "not copied" not in caplog.text
 
 
 async def test_one_partition_or_group_that_fails_in_kafka_stops_no_other(
