@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.cli.output import table, watch
@@ -56,13 +56,25 @@ def details(seen: Snapshot) -> list[RenderableType]:
     readers = [
         {
             "member": each["member"], "client": each["client"], "host": each["host"], "running": each["running"],
-            "reads": "; ".join(f"{topic} {ranges(numbers)}" for topic, numbers in each["assigned"].items()),
+            "reads": by_topic(each["assigned"]),
         }
         for each in seen["members"] if shared and each["partitions"]
     ]  # fmt: skip
-    idle = [f"idle  {each['member']}  {each['host']}" for each in seen["members"] if not each["partitions"]]
+    others = [
+        f"standby  {each['member']}  {each['host']}  {by_topic(each['standby'])}"
+        if each.get("standby")
+        else f"idle  {each['member']}  {each['host']}"
+        for each in seen["members"]
+        if each.get("standby") or not each["partitions"]
+    ]
     shown = table(rows) if rows else "no assigned partitions and no committed offsets"
-    return [shown, *(["", table(readers)] if readers else []), *idle]
+    problem = [seen["problem"]] if seen.get("problem") else []
+    return [*problem, shown, *(["", table(readers)] if readers else []), *others]
+
+
+def by_topic(partitions: Mapping[str, Sequence[int]]) -> str:
+    """Partitions as text, such as `orders 0–2; payments 1`."""
+    return "; ".join(f"{topic} {ranges(numbers)}" for topic, numbers in partitions.items())
 
 
 def changes(before: Snapshot | None, now: Snapshot) -> list[str]:

@@ -62,7 +62,7 @@ class TopicDescription:
 
 @dataclass(frozen=True, slots=True)
 class GroupListing:
-    """A group: `type` is classic, consumer or share, `state` is Kafka's name, such as Stable or Empty."""
+    """A group: `type` is classic, consumer, share or streams, `state` is Kafka's name, such as Stable or Empty."""
 
     name: str
     type: str

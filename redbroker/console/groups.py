@@ -14,9 +14,10 @@ from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
 from redbroker.engine.log.log import values
 from redbroker.errors import KafkaError
-from redbroker.operations.groups import snapshot
+from redbroker.operations.groups import not_found
 from redbroker.operations.wording import ranges
-from redbroker.reports.groups import rows_of
+from redbroker.reports import Question
+from redbroker.reports.groups import rows_of, snapshot
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -103,17 +104,18 @@ async def group(request: Request) -> Response:
     console, visitor = console_of(request), visitor_of(request)
     name = request.query_params.get("name", "")
     visitor.require(Right.DESCRIBE_GROUP, name)
-    found = await snapshot(console.engine, name, visitor.sees_group)
-    partitions = [row for row in found["partitions"] if visitor.sees_topic(row["topic"])]
-    members = found["members"][:MEMBERS_MAX]
+    found = await snapshot(console.engine, Question(name, sees_topic=visitor.sees_topic))
+    if found is None:
+        raise await not_found(console.engine, name, visitor.sees_group)
+    partitions, members = found["partitions"], found["members"][:MEMBERS_MAX]
     for each in members:
-        each["held"] = [(topic, ranges(held)) for topic, held in each["assigned"].items() if visitor.sees_topic(topic)]
+        for role in ("assigned", "standby"):
+            each[role] = {topic: ranges(numbers) for topic, numbers in each[role].items()}
     behind = sorted(partitions, key=lambda row: -row["lag"])[:PARTITIONS_MAX]
     return page(
         request, "group.html", group=found, members=members,
         partitions=sorted(behind, key=lambda row: (row["topic"], row["partition"])), partition_count=len(partitions),
-        lag=sum(row["lag"] for row in partitions), lag_s=max((row["lag_s"] for row in partitions), default=0.0),
-        charted=visitor.sees_whole_group(name, console.history.lag_rows),
+        lag=found["lag"], lag_s=found["lag_s"], charted=visitor.sees_whole_group(name, console.history.lag_rows),
         may_move=visitor.changes(Right.READ_GROUP, name), may_delete=visitor.changes(Right.DELETE_GROUP, name),
     )  # fmt: skip
 

@@ -1,16 +1,19 @@
-"""Reports about consumer groups and share groups. Those about one group are None if it does not exist.
+"""Reports about groups of all types. Those about one group are None if it does not exist.
 
 A snapshot is one JSON value:
 
-    {group, type, state, epoch, protocol, coordinator, lag, lag_s,
+    {group, type, state, epoch, protocol, coordinator, lag, lag_s, problem,
      partitions: [{topic, partition, committed, end, lag, lag_s, member, host, waiting, running, retrying, delayed}],
-     members: [{member, client, host, instance, partitions, assigned: {topic: [partition]}, running}]}
+     members: [{member, client, host, instance, partitions, assigned: {topic: [partition]}, standby, running}]}
 
 `lag` counts the records from the committed offset, or the log start, to the high watermark; `lag_s` is the age of the
 oldest of them (`redbroker/engine/groups/lag.py`).
 
 The `committed` offset of a share group is the first record that is not finished. The fields `waiting` to `delayed`, and
 `running` of a member, are None for other groups.
+
+In a streams group, `assigned` has the partitions of a member's active tasks, and `standby` those of its standby tasks.
+`problem` says why its state is NotReady. Both are empty for other groups, and workers before 0.6 do not send them.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from redbroker.engine.groups.group_types import owners_of
 from redbroker.engine.groups.maintenance import require_empty
 from redbroker.errors import KafkaError, raised
 from redbroker.machines.share_group import ShareGroup
+from redbroker.machines.streams.group import StreamsGroup, partitions_of
 from redbroker.reports.applications import applications_of
 
 if TYPE_CHECKING:
@@ -84,6 +88,7 @@ async def snapshot(engine: Engine, asked: Question) -> Snapshot | None:
         "coordinator": _coordinator(engine, asked),
         "lag": sum(row["lag"] for row in partitions),
         "lag_s": max((row["lag_s"] for row in partitions), default=0.0),
+        "problem": _problem(group, asked),
         "partitions": partitions,
         "members": [
             {
@@ -93,6 +98,7 @@ async def snapshot(engine: Engine, asked: Question) -> Snapshot | None:
                 "instance": each.instance_id,
                 "partitions": sum(map(len, assigned[each.id].values())),
                 "assigned": assigned[each.id],
+                "standby": _standby(group, each, asked),
                 "running": running[each.id] if isinstance(group, ShareGroup) else None,
             }
             for each in sorted(members, key=lambda each: str(each.id))
@@ -137,6 +143,23 @@ def _assigned(group: Group, member: Any, rows: Iterable[Mapping[str, Any]], aske
     for topic, number in sorted(held):
         found.setdefault(topic, []).append(number)
     return found
+
+
+def _standby(group: Group, member: Any, asked: Question) -> dict[str, list[int]]:
+    """The partitions of a member's standby tasks, by topic."""
+    if not isinstance(group, StreamsGroup) or not member.assigned.standby:
+        return {}
+    held = partitions_of(member.assigned.standby, group.sources())
+    return {topic: numbers for topic, numbers in held.items() if asked.sees_topic(topic)}
+
+
+def _problem(group: Group, asked: Question) -> str | None:
+    """Why the members of a streams group get no tasks. The text can name any topic of the topology."""
+    if not isinstance(group, StreamsGroup) or not group.members or group.configured.problem is None:
+        return None
+    if not all(map(asked.sees_topic, group.topology.names)):
+        return "A topic is missing, or has the wrong number of partitions. You may not describe all of them."
+    return group.configured.problem[1]
 
 
 def _member(owner: str, members: Iterable[Any]) -> Any:

@@ -8,6 +8,7 @@ import struct
 import subprocess
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from typing import Any
 
 import orjson
@@ -24,7 +25,10 @@ from redbroker.machines.share_group import ShareHeartbeat
 from tests.support.command import REDBROKER, as_json, command
 from tests.support.memberships import joined
 from tests.support.servers import Server
+from tests.support.streams_members import join_streams, leave_streams
+from tests.support.teams import Commands
 from tests.support.worker import DirectWorker, a_batch
+from tests.support.worker_process import WorkerProcess
 
 load()
 HOUR_AGO_MS = int(time.time() * 1_000) - 3_600_000
@@ -122,6 +126,46 @@ def test_a_share_group_is_shown_and_deleted(storage: Server) -> None:
     assert (lag["lag"], lag["lag_s"] > 3_000) == (4, True)
     assert command("group", "delete", "jobs", "--yes").out == "deleted jobs\n"
     assert as_json("group", "list") == []
+
+
+@pytest.mark.parametrize("through_port", [False, True])
+def test_a_streams_group_is_shown_moved_and_deleted(storage: Server, *, through_port: bool) -> None:
+    at(storage, lambda worker: join_streams(worker.engine, "counter", "a", "b", commit=4))
+    with ExitStack() as stack:
+        run = Commands()
+        if through_port:
+            port = stack.enter_context(WorkerProcess(storage.unix_url)).wait_ready()
+            run = Commands(after=("--bootstrap-server", f"127.0.0.1:{port}"))
+        assert run.json("group list") == [
+            {"group": "counter", "type": "streams", "protocol": "streams", "state": "Stable"}
+        ]
+        seen = run.json("group describe counter")
+        assert (seen["type"], seen["protocol"], seen["lag"], seen["problem"]) == ("streams", "sticky", 6, None)
+        owners = [row["member"] for row in seen["partitions"]]
+        assert sorted(owners) == ["a", "b"]
+        for each in seen["members"]:
+            own = owners.index(each["member"])
+            assert (each["assigned"], each["standby"]) == ({"orders": [own]}, {"orders": [1 - own]})
+        assert f"standby  {owners[0]}  10.0.0.1  orders 1" in run.out("group describe counter")
+        assert [(row["topic"], row["lag"]) for row in run.json("lag")] == [("orders", 6)]
+        for line in ("group seek counter --to 7 --yes", "group delete counter --yes"):
+            assert "Group counter has 2 members" in run.error(line)
+
+        at(storage, lambda worker: leave_streams(worker.engine, "counter", "a", "b"))
+        run.out("group seek counter --to 7 --yes")
+        seen = run.json("group describe counter")
+        assert (seen["type"], seen["state"], seen["lag"]) == ("streams", "Empty", 3)
+        assert run.out("group delete counter --yes") == "deleted counter\n"
+        assert run.json("group list") == []
+
+
+def test_a_streams_group_says_why_it_is_not_ready(storage: Server) -> None:
+    command("topic", "delete", "orders", "--yes")
+    at(storage, lambda worker: join_streams(worker.engine, "counter", "a"))
+    assert [each["group"] for each in as_json("group", "list", "--state", "NotReady")] == ["counter"]
+    lines = command("group", "describe", "counter").lines
+    assert lines[0].startswith("counter  NotReady  streams")
+    assert lines[1].startswith("Source topics are missing: 'orders'.")
 
 
 def test_groups_are_listed_and_filtered_by_state(storage: Server) -> None:

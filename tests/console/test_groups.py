@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Any
 
 import pytest
@@ -11,7 +12,11 @@ from redbroker import Admin, Connection, Consumer, Producer
 from redbroker.console.groups import trend
 from redbroker.engine.groups.offsets import Commit
 from redbroker.machines.share_group import ShareHeartbeat
-from tests.support.console import Site
+from redbroker.security.acls import Operation, ResourceType
+from tests.console.visitors import text_of
+from tests.support.console import Site, allow, as_alice
+from tests.support.servers import wait_until
+from tests.support.streams_members import join_streams
 
 
 async def fill(connection: Connection) -> None:
@@ -68,6 +73,27 @@ def test_a_share_group_has_a_page(site: Site) -> None:
     page = site.text("/group?name=mails")
     assert "worker-1 10.0.0.1 0 jobs 0–2 a" in page
     assert "running retrying jobs 0 – 0 0" in page
+
+
+def test_a_streams_group_has_a_page_with_its_standby_tasks(site: Site) -> None:
+    site.run(fill)
+    site.run(lambda connection: join_streams(connection.engine, "counter", "a", "b", commit=5))
+    assert "counter Stable 2 orders 15" in site.text("/groups")
+    page = site.text("/group?name=counter")
+    assert "partitions standby member a-client 10.0.0.1 orders 0 none a b-client 10.0.0.1 none orders 0 b" in page
+
+
+def test_only_who_may_describe_its_topics_reads_which_one_a_streams_group_lacks(guarded: Site) -> None:
+    def page() -> str:
+        return text_of(as_alice(guarded, "GET", "/group?name=counter"))
+
+    guarded.run(lambda connection: join_streams(connection.engine, "counter", "a"))
+    guarded.run(partial(allow, name="counter", kind=ResourceType.GROUP, operation=Operation.DESCRIBE))
+    wait_until(lambda: "A topic is missing" in page())
+    assert "orders" not in page()
+    for topic in ("orders", "counter-log"):
+        guarded.run(partial(allow, name=topic, kind=ResourceType.TOPIC, operation=Operation.DESCRIBE))
+    wait_until(lambda: "Source topics are missing: 'orders'." in page())
 
 
 @pytest.mark.usefixtures("frequent_samples")

@@ -30,6 +30,7 @@ from tests.engine.shares.members import GROUP, SETTINGS, Member
 from tests.support.failures import paused
 from tests.support.replication_client import replication_client
 from tests.support.servers import Server
+from tests.support.streams_members import join_streams
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
 
@@ -134,6 +135,16 @@ async def test_a_partition_without_a_commit_has_a_lag_and_one_that_was_read_has_
     assert 100 <= found["redbroker_group_lag_seconds"][without] < 130
     assert without not in found["redbroker_group_committed_offset"]
     assert found["kafka_consumergroup_lag_sum"][labels(consumergroup="readers", topic="orders")] == 3
+
+
+async def test_a_streams_group_is_exported_with_its_type(valkey: Server) -> None:
+    async with workers(valkey.url, 1) as served:
+        await fill(served[0].engine, "orders", 1, 3, ago_s=100)
+        await join_streams(served[0].engine, "counter", "a", "b", commit=1)
+        found = await scraped(served)
+    assert found["redbroker_group_state"] == {labels(group="counter", state="Stable", type="streams"): 1}
+    assert found["redbroker_group_members"] == {labels(group="counter"): 2}
+    assert found["redbroker_group_lag_records"] == {labels(group="counter", topic="orders", partition=0): 2}
 
 
 async def test_the_backlog_of_a_share_group_is_exported(valkey: Server) -> None:

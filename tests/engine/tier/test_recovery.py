@@ -34,6 +34,7 @@ from tests.support.clusters import Cluster
 from tests.support.later_version import lost_in, update
 from tests.support.s3 import S3Server
 from tests.support.servers import Server
+from tests.support.streams_members import join_streams
 from tests.support.tiered import (
     LOCAL_NOTHING,
     TIERED,
@@ -161,6 +162,20 @@ async def test_share_groups_continue_at_their_first_unfinished_record(valkey: An
     await again(valkey.url, bucket)
     async with tiered_engine(valkey.url, bucket) as engine:
         assert (await engine.shares.of(topic, 0, "busy").describe()).next_offset == 90
+
+
+async def test_a_streams_group_continues_at_its_offsets(valkey: Any, bucket: str) -> None:
+    async with tiered_engine(valkey.url, bucket) as engine:
+        topic = await engine.topics.create("orders", configs=LOCAL_NOTHING)
+        await put(engine, topic, 100)
+        await copy(engine, topic)
+        await join_streams(engine, "counter", "a", commit=50)
+        await write_snapshot(engine)
+    valkey.flush()
+    await again(valkey.url, bucket)
+    async with tiered_engine(valkey.url, bucket) as engine:
+        await join_streams(engine, "counter", "b")
+        assert [each.offset for each in (await engine.offsets.fetch("counter")).values()] == [50]
 
 
 async def later_snapshot(url: str, bucket: str) -> None:
