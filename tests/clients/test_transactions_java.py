@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import re
-import subprocess
 import time
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import pytest
@@ -15,6 +13,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from tests.clients.conftest import Cluster
 from tests.support import apache_kafka
+from tests.support.kafka_jars import running
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
 
@@ -28,20 +27,6 @@ def create(cluster: Cluster, *topics: str) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
     for future in admin.create_topics([NewTopic(name, PARTITIONS) for name in topics]).values():
         future.result(10)
-
-
-@contextmanager
-def running(jars: Path, log: Path, *words: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a Java program, and kill it at the end."""
-    with log.open("ab") as output:
-        process = subprocess.Popen(
-            apache_kafka.java(jars, *words, memory_mb=384), stdout=output, stderr=subprocess.STDOUT
-        )
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.wait()
 
 
 class Reader:

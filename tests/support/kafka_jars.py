@@ -5,13 +5,18 @@ from __future__ import annotations
 import shutil
 import subprocess
 import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 VERSION = "4.4.0"
+OUTPUT_S = 240
 ARTIFACTS = {
     "org.apache.kafka": (VERSION, ("kafka_2.13", "kafka-tools", "kafka-clients", "kafka-streams-test-utils")),
     "org.apache.logging.log4j": ("2.25.1", ("log4j-slf4j-impl", "log4j-core")),
 }
+OWN_TESTS = (("kafka-streams", "test"), ("kafka-streams", "test-fixtures"), ("kafka-clients", "test-fixtures"))
 LOGGING = """\
 rootLogger.level=warn
 rootLogger.appenderRefs=o
@@ -38,18 +43,33 @@ def jars() -> Path | str:
         )
         head = "<modelVersion>4.0.0</modelVersion><groupId>x</groupId><artifactId>x</artifactId><version>1</version>"
         (folder / "pom.xml").write_text(f"<project>{head}<dependencies>{wanted}</dependencies></project>")
-        words = ["mvn", "-q", "-B", "dependency:copy-dependencies", "-DoutputDirectory=lib", "-DincludeScope=runtime"]
-        done = subprocess.run(words, cwd=folder, capture_output=True, text=True, timeout=300, check=False)
-        if done.returncode:
-            return f"Maven cannot get Apache Kafka: {done.stdout[-300:]}"
+        if error := _maven(folder, "dependency:copy-dependencies", "-DoutputDirectory=lib", "-DincludeScope=runtime"):
+            return error
     (folder / "log4j2.properties").write_text(LOGGING)
     return folder
 
 
+def add_own_tests(folder: Path) -> None:
+    """Add the jars with the tests of Kafka Streams to a folder of `jars`."""
+    for name, kind in OWN_TESTS:
+        if not (folder / f"tests/{name}-{VERSION}-{kind}.jar").exists():
+            artifact = f"-Dartifact=org.apache.kafka:{name}:{VERSION}:jar:{kind}"
+            if error := _maven(folder, "dependency:copy", artifact, "-DoutputDirectory=tests"):
+                raise RuntimeError(error)
+
+
+def _maven(folder: Path, *words: str) -> str | None:
+    """Run Maven, and return its error."""
+    command = ["mvn", "-q", "-B", *words]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=300, check=False)
+    return f"Maven cannot get Apache Kafka: {done.stdout[-300:]}" if done.returncode else None
+
+
 def java(folder: Path, *words: str, memory_mb: int = 256, urls: str = "") -> list[str]:
     """Return the command line for a class, or a source file, with Kafka's classes. It may get tokens from `urls`."""
+    classes = f"{folder}/lib/*:{folder}/tests/*"
     return [
-        *("java", f"-Xmx{memory_mb}m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", f"{folder}/lib/*"),
+        *("java", f"-Xmx{memory_mb}m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", classes),
         f"-Dlog4j2.configurationFile={folder}/log4j2.properties",
         f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={urls}",
         *words,
@@ -59,3 +79,24 @@ def java(folder: Path, *words: str, memory_mb: int = 256, urls: str = "") -> lis
 def tool(folder: Path, name: str, *words: str) -> subprocess.CompletedProcess[str]:
     """Run one of Kafka's commands, such as `org.apache.kafka.tools.AclCommand`."""
     return subprocess.run(java(folder, name, *words), capture_output=True, text=True, timeout=60, check=False)
+
+
+@contextmanager
+def running(folder: Path, log: Path, *words: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a Java program that appends its output to `log`, and kill it at the end."""
+    with log.open("ab") as output:
+        process = subprocess.Popen(java(folder, *words, memory_mb=384), stdout=output, stderr=subprocess.STDOUT)
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+
+
+def wait_for(text: str, *logs: Path) -> Path:
+    """Wait until a log contains the text, and return the first one that does."""
+    deadline = time.monotonic() + OUTPUT_S
+    while not (found := [log for log in logs if text in log.read_text()]):
+        assert time.monotonic() < deadline, f"no {text!r} in {[log.read_text()[-3000:] for log in logs]}"
+        time.sleep(0.2)
+    return found[0]
