@@ -113,12 +113,12 @@ def test_a_closed_pipe_ends_watch(storage: Server) -> None:
 
 
 def test_a_group_that_cannot_be_read_hides_no_other(storage: Server) -> None:
-    storage.command("SET", "rb:{g:odd}:state", '{"type": "streams"}')
+    storage.command("SET", "rb:{g:odd}:state", '{"type": "later"}')
     storage.command("HSET", "rb:{g:odd}:head", "version", 1)
-    storage.command("HSET", "rb:{meta}:groups", "odd", '{"type": "streams", "protocol_type": "", "phase": "Stable"}')
+    storage.command("HSET", "rb:{meta}:groups", "odd", '{"type": "later", "protocol_type": "", "phase": "Stable"}')
     shown = command("lag", "--format", "json")
     assert shown.code == 1
     odd, *others = shown.json
     assert (odd["group"], odd["state"], odd["topic"], odd["lag"]) == ("odd", "Stable", None, None)
     assert [row["error"] for row in others] == [None] * 3
-    assert "odd: UNSUPPORTED_VERSION: The group has the type streams" in command("lag").out
+    assert "odd: UNSUPPORTED_VERSION: The group has the type later" in command("lag").out
