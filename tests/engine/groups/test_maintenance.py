@@ -10,6 +10,8 @@ import pytest
 
 from redbroker.engine.groups import maintenance
 from redbroker.engine.keys import GroupKeys
+from redbroker.machines.streams.heartbeat import StreamsHeartbeat
+from redbroker.machines.streams.topology import Topology
 from tests.clients.share_groups.scenes import ANSWERS, existing
 from tests.clients.test_share_members_like_kafka import DIFFERENT, KAFKA
 from tests.clients.transactions.stage import Stage
@@ -65,6 +67,19 @@ async def test_the_answers_are_those_of_kafka_for_an_empty_group(
         answers[request] = await ANSWERS[request](stage, group, member)
     expected = KAFKA[scene] | DIFFERENT.get(scene, {})
     assert answers == {request: expected[request] for request in REQUESTS}
+
+
+async def test_a_streams_group_whose_last_session_has_ended_is_empty(
+    worker: DirectWorker, valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(maintenance, "SESSION_S_MIN", 0)
+    monkeypatch.setattr(maintenance, "OVERDUE_MS", maintenance.NEVER_OVERDUE_MS)
+    groups = worker.engine.groups
+    await groups.streams_heartbeat("g", StreamsHeartbeat("a", 0, topology=Topology(0, ())))
+    assert (await groups.delete(["g"]))[0] is not None
+    assert valkey.command("ZADD", "rb:{g:g}:beats", "XX", "CH", "1.5", "a") == 1
+    groups.on_change("g", False)
+    assert await groups.delete(["g"]) == [None]
 
 
 async def test_a_static_member_stays_until_its_session_ends_and_no_longer(
