@@ -8,7 +8,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lowest check check-types check-rest bench faults containers clients format docs dashboards clean
+.PHONY: help demo test lowest check check-types check-rest bench faults containers clients suites format docs dashboards clean
 
 help:            ## show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -57,6 +57,9 @@ containers: .venv/.test ## test the image and the compose file in a separate Doc
 
 clients: .venv/.test ## test every Kafka client: logins and transactions; needs Java, Maven, npm, kcat and Go
 	@$(PY) -m pytest -m matrix tests/clients $(ARGS)
+
+suites: .venv/.test  ## run the tests of other Kafka clients, whose trees are in FOLDER; ARGS=--help shows the options
+	@$(PY) -m tests.clients.suites "$(or $(FOLDER),$(error FOLDER is missing; fix: make suites FOLDER=PATH))" $(ARGS)
 
 format: .venv/.check ## format the code as `make check` requires
 	@$(PY) -m ruff check --fix --quiet .
