@@ -420,18 +420,21 @@ class Groups:
     def run(self, name: str, operation: str, keys: tuple[bytes, ...], args: Sequence[Any]) -> Awaitable[Any]:
         """Run a script for a group. Raises COORDINATOR_NOT_AVAILABLE if Redis does not respond or was emptied."""
         self._topics.check_lost(ErrorCode.COORDINATOR_NOT_AVAILABLE)
-        return self._translated(name, self._storage.run(script(operation), keys, args))
+        return self._translated(name, self._storage.run(script(operation), keys, args), is_script=True)
 
     def write(self, name: str, operation: str, keys: tuple[bytes, ...], args: Sequence[Any]) -> Awaitable[Any]:
         """Like `run`, and waits until as many copies have the change as acks=all requires."""
         self._topics.check_lost(ErrorCode.COORDINATOR_NOT_AVAILABLE)
         return self._translated(name, self._durability.write(self._storage, operation, keys, args))
 
-    async def _translated(self, name: str, result: Awaitable[T]) -> T:
-        """The result, with storage errors as COORDINATOR_NOT_AVAILABLE."""
+    async def _translated(self, name: str, result: Awaitable[T], *, is_script: bool = False) -> T:
+        """The result, with storage errors as COORDINATOR_NOT_AVAILABLE.
+
+        `is_script`: it is one call. If that is slow, Redis was paused, and members get the time again.
+        """
         began_s = self._loop.time()
         try:
-            return await result
+            found = await result
         except KafkaError as error:
             if error.code not in STORAGE_ERRORS:
                 raise
@@ -440,6 +443,10 @@ class Groups:
                 cached.paused((self._loop.time() - began_s) * 1000)
             self.on_unavailable(name)
             raise KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE, error.message) from error
+        took_ms = (self._loop.time() - began_s) * 1000
+        if is_script and took_ms > STALE_MS and (cached := self._cache.get(name)) and cached.has_deadline:
+            cached.paused(took_ms)
+        return found
 
     async def close(self) -> None:
         """Stop applying events."""

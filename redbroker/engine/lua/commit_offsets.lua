@@ -36,7 +36,8 @@ end
 local function owned_since(partition, member_id, epoch)
   local owner = redis.call('HGET', assignment, partition) or ''
   if string.sub(owner, 1, #member_id + 1) ~= member_id .. ' ' then return false end
-  return tonumber(string.match(owner, '^%d+', #member_id + 2)) <= epoch
+  local since = string.match(owner, '^%d+', #member_id + 2) -- nil: the owner has a longer id with a space
+  return since ~= nil and tonumber(since) <= epoch
 end
 
 local function may_commit(member_id, epoch, current)

@@ -386,6 +386,22 @@ async def test_a_pause_during_a_rebalance_removes_no_member(paused: str) -> None
             assert len({each.generation for each in (first, second, third)}) == 1
 
 
+async def test_a_member_whose_heartbeat_waited_for_redis_has_revoked_in_time() -> None:
+    with Server() as server:
+        async with opened(server) as engine:
+            await engine.topics.create("orders", 2)
+            beat = partial(engine.groups.consumer_heartbeat, "g")
+            join = partial(ConsumerHeartbeat, member_epoch=0, rebalance_timeout_ms=1_000, topics=("orders",))
+            epoch = (await beat(join("a"))).member_epoch
+            await beat(join("b"))
+            kept = (await beat(ConsumerHeartbeat("a", epoch))).assigned
+            server.stop()
+            confirming = asyncio.create_task(beat(ConsumerHeartbeat("a", epoch, owned=kept)))
+            await asyncio.sleep(1.3)
+            server.cont()
+            assert (await confirming).member_epoch == epoch + 1
+
+
 async def test_generations_do_not_repeat_after_a_group_was_lost(member: Member, engine: Engine, valkey: Server) -> None:
     first = member.generation
     valkey.command("DEL", *(f"rb:{{g:g}}:{name}" for name in ("state", "head", "sessions", "beats", "assignment")))
