@@ -34,6 +34,10 @@ if TYPE_CHECKING:
 app = typer.Typer(no_args_is_help=True, help="Show, move and delete consumer groups.")
 
 Name = Annotated[str, typer.Argument(metavar="GROUP", autocompletion=group_names)]
+STATE_STAYS = (
+    "the internal topics of Kafka Streams stay as they are, so records that are read again count twice;"
+    " kafka-streams-application-reset.sh also deletes the state"
+)
 
 
 @app.command("list")
@@ -96,7 +100,7 @@ def seek(
             "-t",
             metavar="TOPIC[:P]",
             autocompletion=topic_names,
-            help="Default: every partition with a committed offset, without retry topics.",
+            help="Default: every partition with a committed offset, without retry topics and internal topics.",
         ),
     ] = [],  # noqa: B006  typer copies it
     storage: StorageOption = None,
@@ -118,6 +122,8 @@ def seek(
         partitions, left_out = await groups.selected(cluster, name, topic)
         if left_out:
             print(f"retry topics are not moved: {', '.join(left_out)}", file=sys.stderr)
+        if await groups.internal_topics(cluster, name):
+            print(f"note: {STATE_STAYS}", file=sys.stderr)
         rows = await groups.plan_seek(cluster, name, position, partitions)
         if name not in (known := [each.name for each in await cluster.groups.list()]):
             print(f"note: this creates the group {printable(name)}{did_you_mean(name, known)}", file=sys.stderr)
@@ -147,13 +153,15 @@ def delete(
     dry_run: DryRunOption = False,
 ) -> None:
     """Delete groups with their committed offsets. Stop their members first."""
-    from redbroker.operations.groups import delete_groups, require_deletable
+    from redbroker.operations.groups import delete_groups, internal_topics, require_deletable
     from redbroker.operations.queues import queue_names
 
     settings = cluster_settings(storage)
 
     async def look(cluster: Cluster) -> tuple[int, list[str]]:
         offsets = sum([await require_deletable(cluster, name) for name in groups])
+        if any([await internal_topics(cluster, name) for name in groups]):
+            print(f"note: {STATE_STAYS}", file=sys.stderr)
         return offsets, sorted({*groups}.intersection(await queue_names(cluster)))
 
     offsets, queues = with_cluster(settings, look)

@@ -60,7 +60,7 @@ def list_applications(storage: StorageOption = None, output: FormatOption = Form
         return rows
 
     settings = settings_for(storage)
-    nothing = "no stream applications yet: they appear at their first start"
+    nothing = "no stream applications yet: they appear at their first start. Those in Java are groups"
     show(with_engine(settings, work), output, nothing=in_storage(nothing, settings))
 
 

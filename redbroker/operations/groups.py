@@ -67,11 +67,18 @@ def retry_topics(cluster: Cluster, name: str, topics: Collection[str]) -> set[st
     return {each for each in topics if re.sub(r"\.retry-[0-9]+$", "", each) in stems - {each}}
 
 
+async def internal_topics(cluster: Cluster, name: str) -> list[str]:
+    """Return the repartition topics and changelogs of a streams group that exist. They have its state."""
+    found = await report(cluster, "group.offsets", name) or {}
+    return [each for each in found.get("internal", ()) if cluster.topics.get(each)]
+
+
 async def selected(cluster: Cluster, name: str, words: Collection[str]) -> tuple[dict[str, list[int]], list[str]]:
     """Topic -> partitions to move, and the retry topics that are left out.
 
     `words` are `TOPIC` or `TOPIC:PARTITION`. Without them, these are the partitions with a committed offset whose topic
-    exists. Retry topics are only included if they are named.
+    exists. Retry topics are only included if they are named. So are the internal topics of a streams group, whose
+    records would count twice.
     """
     found: defaultdict[str, set[int]] = defaultdict(set)
     for word in words:
@@ -84,8 +91,9 @@ async def selected(cluster: Cluster, name: str, words: Collection[str]) -> tuple
     if not words:
         committed = await offsets_of(cluster, name)
         left_out = retry_topics(cluster, name, {each for each, _ in committed})
+        skipped = left_out.union(await internal_topics(cluster, name))
         for each, partition in committed:
-            if cluster.topics.get(each) and each not in left_out:
+            if cluster.topics.get(each) and each not in skipped:
                 found[each].add(partition)
         if not found:
             raise UsageError(f"group {name} has no committed offsets; fix: name topics with --topic")

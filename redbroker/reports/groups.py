@@ -13,11 +13,12 @@ The `committed` offset of a share group is the first record that is not finished
 `running` of a member, are None for other groups.
 
 In a streams group, `assigned` has the partitions of a member's active tasks, and `standby` those of its standby tasks.
-`problem` says why its state is NotReady. Both are empty for other groups, and workers before 0.6 do not send them.
+`problem` says why it gets no tasks. Both are empty for other groups, and workers before 0.6 do not send them.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
@@ -26,7 +27,9 @@ from redbroker.engine.groups.group_types import owners_of
 from redbroker.engine.groups.maintenance import require_empty
 from redbroker.errors import KafkaError, raised
 from redbroker.machines.share_group import ShareGroup
-from redbroker.machines.streams.group import StreamsGroup, partitions_of
+from redbroker.machines.streams.group import StreamsGroup, configured_with, partitions_of
+from redbroker.machines.streams.internal_topics import Status
+from redbroker.machines.subscriptions import resolve
 from redbroker.reports.applications import applications_of
 
 if TYPE_CHECKING:
@@ -42,7 +45,10 @@ BACKLOG = ("waiting", "running", "retrying", "delayed")
 
 
 async def offsets(engine: Engine, asked: Question) -> dict[str, Any] | None:
-    """{share, offsets: [[topic, partition, offset]]}: where a group continues in the partitions that it has begun."""
+    """{share, offsets: [[topic, partition, offset]]}: where a group continues in the partitions that it has begun.
+
+    `internal` are the repartition topics and changelogs of a streams group. Workers before 0.6 do not send it.
+    """
     group = await engine.groups.get(asked.name)
     if group is None:
         return None
@@ -53,7 +59,8 @@ async def offsets(engine: Engine, asked: Question) -> dict[str, Any] | None:
     else:
         begun = {at: each.offset for at, each in (await engine.offsets.fetch(asked.name)).items()}
     visible = [[*at, offset] for at, offset in begun.items() if asked.sees_topic(at.topic)]
-    return {"share": isinstance(group, ShareGroup), "offsets": visible}
+    internal = sorted(filter(asked.sees_topic, group.topology.internal)) if isinstance(group, StreamsGroup) else []
+    return {"share": isinstance(group, ShareGroup), "offsets": visible, "internal": internal}
 
 
 async def empty(engine: Engine, asked: Question) -> None:
@@ -88,7 +95,7 @@ async def snapshot(engine: Engine, asked: Question) -> Snapshot | None:
         "coordinator": _coordinator(engine, asked),
         "lag": sum(row["lag"] for row in partitions),
         "lag_s": max((row["lag_s"] for row in partitions), default=0.0),
-        "problem": _problem(group, asked),
+        "problem": _problem(engine, group, asked),
         "partitions": partitions,
         "members": [
             {
@@ -153,13 +160,23 @@ def _standby(group: Group, member: Any, asked: Question) -> dict[str, list[int]]
     return {topic: numbers for topic, numbers in held.items() if asked.sees_topic(topic)}
 
 
-def _problem(group: Group, asked: Question) -> str | None:
-    """Why the members of a streams group get no tasks. The text can name any topic of the topology."""
-    if not isinstance(group, StreamsGroup) or not group.members or group.configured.problem is None:
+def _problem(engine: Engine, group: Group, asked: Question) -> str | None:
+    """Why the members of a streams group get no tasks. The text can name any topic of the topology.
+
+    Most problems stop the application. So for an empty group, it is what the next member would find.
+    """
+    if not isinstance(group, StreamsGroup):
+        return None
+    problem = group.configured.problem
+    if problem and not group.members:
+        with contextlib.suppress(KafkaError):
+            topics, _ = resolve(group.topology.topics, (), engine.topics.all())
+            problem = configured_with(group.topology, topics).problem
+    if problem is None or (not group.members and problem[0] is Status.MISSING_INTERNAL_TOPICS):
         return None
     if not all(map(asked.sees_topic, group.topology.names)):
         return "A topic is missing, or has the wrong number of partitions. You may not describe all of them."
-    return group.configured.problem[1]
+    return problem[1]
 
 
 def _member(owner: str, members: Iterable[Any]) -> Any:

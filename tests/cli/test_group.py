@@ -152,7 +152,9 @@ def test_a_streams_group_is_shown_moved_and_deleted(storage: Server, *, through_
             assert "Group counter has 2 members" in run.error(line)
 
         at(storage, lambda worker: leave_streams(worker.engine, "counter", "a", "b"))
-        run.out("group seek counter --to 7 --yes")
+        at(storage, lambda worker: worker.engine.offsets.commit("counter", [Commit("counter-log", 0, 0)]))
+        assert [row["topic"] for row in run.json("group seek counter --to 7 --yes")] == ["orders"]
+        assert "count twice" in command("group", "delete", "counter", "--dry-run").err
         seen = run.json("group describe counter")
         assert (seen["type"], seen["state"], seen["lag"]) == ("streams", "Empty", 3)
         assert run.out("group delete counter --yes") == "deleted counter\n"
@@ -166,6 +168,10 @@ def test_a_streams_group_says_why_it_is_not_ready(storage: Server) -> None:
     lines = command("group", "describe", "counter").lines
     assert lines[0].startswith("counter  NotReady  streams")
     assert lines[1].startswith("Source topics are missing: 'orders'.")
+    at(storage, lambda worker: leave_streams(worker.engine, "counter", "a"))
+    assert "'orders'" in as_json("group", "describe", "counter")["problem"]
+    command("topic", "create", "orders")
+    assert as_json("group", "describe", "counter")["problem"] is None
 
 
 def test_groups_are_listed_and_filtered_by_state(storage: Server) -> None:

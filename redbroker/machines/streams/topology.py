@@ -16,6 +16,8 @@ from redbroker.errors import ErrorCode, KafkaError
 from redbroker.later_fields import later_fields
 
 TOPIC_NAME = re.compile(r"(?!\.{1,2}\Z)[A-Za-z0-9._-]{1,249}")
+ID_CHARACTERS_MAX = 50
+"""The longest id of a subtopology: it is stored with each task. Kafka Streams uses numbers."""
 RESERVED_TOPICS = frozenset({"__consumer_offsets", "__transaction_state", "__share_group_state"})
 
 
@@ -76,9 +78,16 @@ class Topology:
         return frozenset(name for each in self.subtopologies for name in each.sources)
 
     @property
+    def internal(self) -> frozenset[str]:
+        """The topics that the coordinator creates. A source topic that also serves as a changelog is none of them."""
+        parts = self.subtopologies
+        named = frozenset(topic.name for each in parts for topic in (*each.repartition_sources, *each.changelogs))
+        return named.difference(*(each.source_topics for each in parts))
+
+    @property
     def topics(self) -> frozenset[str]:
         """The topics whose partitions matter: the sources and the changelogs."""
-        return self.sources | {topic.name for each in self.subtopologies for topic in each.changelogs}
+        return self.sources | self.internal
 
     @property
     def names(self) -> frozenset[str]:
@@ -184,6 +193,8 @@ def check_names(topology: Topology) -> None:
 
 def check_subtopology(subtopology: Subtopology) -> None:
     subject = f"Subtopology {listed([subtopology.id])}"
+    if len(subtopology.id) > ID_CHARACTERS_MAX:
+        raise invalid(f"{subject} has too long an id. fix: use at most {ID_CHARACTERS_MAX} characters")
     check_unique((topic.name for topic in subtopology.changelogs), subject, "changelog")
     check_unique((topic.name for topic in subtopology.repartition_sources), subject, "repartition topic")
     for topic in (*subtopology.changelogs, *subtopology.repartition_sources):

@@ -43,6 +43,11 @@ def error_of(topology: Topology) -> KafkaError:
     return caught.value
 
 
+def test_a_source_topic_is_not_internal_although_it_is_a_changelog() -> None:
+    table = Subtopology("0", ("prices",), changelogs=(InternalTopic("prices"), InternalTopic("sums")))
+    assert Topology(0, (table,)).internal == {"sums"}
+
+
 def test_topics_by_use() -> None:
     assert TOPOLOGY.sources == {"a", "b", "c", "r"}
     assert TOPOLOGY.topics == {"a", "b", "c", "r", "log"}
