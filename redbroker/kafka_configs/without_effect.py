@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from redbroker.kafka_configs.types import INT_MAX, LONG_MAX, Config, ConfigType, boolean, decimal, integer
+from redbroker.kafka_configs.types import INT_MAX, LONG_MAX, Config, ConfigType, any_text, boolean, decimal, integer
 
 BOOLEAN, INT, LONG, DOUBLE = ConfigType.BOOLEAN, ConfigType.INT, ConfigType.LONG, ConfigType.DOUBLE
 
@@ -16,6 +16,7 @@ _THREADS = "a worker has one event loop. Start more workers instead"
 _CLEANER = "a worker compacts one partition at a time, in a limited share of its time"
 _TIER = "the workers decide how they use the bucket"
 _MOVES = "partitions are never moved"
+_WORKERS = "every live worker leads partitions. Stop it instead"
 _BUFFERS = "Redis stores the state of groups"
 
 
@@ -28,6 +29,7 @@ WITHOUT_EFFECT: Mapping[str, Config] = {
     config.name: config
     for config in (
         _config("background.threads", INT, 10, _THREADS),
+        Config("cordoned.log.dirs", ConfigType.LIST, "", f"No effect: {_WORKERS}.", any_text),
         _config("follower.fetch.last.tiered.offset.enable", BOOLEAN, "false", "Redis replicates the data"),
         _config("follower.replication.throttled.rate", LONG, None, _MOVES, least=0),
         _config("group.coordinator.cached.buffer.max.bytes", INT, 1_048_588, _BUFFERS, least=524_288),

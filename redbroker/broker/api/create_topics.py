@@ -81,12 +81,12 @@ USUAL_REPLICATION_FACTOR = 3
 @API
 async def create_topics(request: Any, ctx: RequestContext) -> Any:
     await refresh_topics(ctx)
-    duplicates = repeated(topic.name for topic in request.topics)
+    duplicates, rejects = repeated(topic.name for topic in request.topics), ctx.version >= QUOTA_ERROR_SINCE
 
     async def create(wanted: Any) -> Any:
         if wanted.name in duplicates:
             raise KafkaError(ErrorCode.INVALID_REQUEST, "Duplicate topic name.")
-        return created(await create_topic(wanted, request.validate_only, ctx), ctx)
+        return created(await create_topic(wanted, request.validate_only, ctx, rejects=rejects), ctx)
 
     distinct = list({topic.name: topic for topic in request.topics}.values())
     return Response(topics=await for_each(distinct, create, rejected))
@@ -97,8 +97,8 @@ def error_response(request: Any, error: KafkaError, version: int) -> Any:
     return Response(topics=[rejected(topic, error) for topic in request.topics])
 
 
-async def create_topic(wanted: Any, validate_only: bool, ctx: RequestContext) -> Topic:
-    """Create a topic, or raise KafkaError."""
+async def create_topic(wanted: Any, validate_only: bool, ctx: RequestContext, *, rejects: bool) -> Topic:
+    """Create a topic, or raise KafkaError. `rejects`: an exceeded quota is an error, and not only a delay."""
     if not ctx.allows(Right.CREATE_CLUSTER, quiet=True):
         ctx.require(Right.CREATE_TOPIC, wanted.name)
     topics = ctx.engine.topics
@@ -109,7 +109,7 @@ async def create_topic(wanted: Any, validate_only: bool, ctx: RequestContext) ->
         raise KafkaError(ErrorCode.INVALID_CONFIG, f"Null value not supported for topic configs: {unset[0][:249]}")
     partitions = assigned_partitions(wanted, ctx) if wanted.assignments else requested_partitions(wanted, ctx)
     count = partitions or ctx.engine.settings.num_partitions
-    ctx.broker.quotas.change_partitions(count, ctx, rejects=ctx.version >= QUOTA_ERROR_SINCE)
+    ctx.broker.quotas.change_partitions(count, ctx, rejects=rejects)
     if validate_only:
         return await topics.create(wanted.name, partitions, configs, validate_only=True)
     with ctx.changing("create topic", topic=wanted.name, partitions=str(count)):

@@ -17,13 +17,15 @@ from typing import Any
 from redbroker.broker.api import api, create_topics
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.group_descriptions import require_topics
 from redbroker.broker.requests.groups import require_group_type
 from redbroker.broker.requests.streams_groups import event_of, task_ids, topology_of
 from redbroker.config import Settings
 from redbroker.errors import ErrorCode, KafkaError
+from redbroker.machines.streams.group import StreamsGroup
 from redbroker.machines.streams.heartbeat import StreamsResponse
 from redbroker.machines.streams.internal_topics import Status
-from redbroker.machines.streams.topology import InternalTopic, check, check_names
+from redbroker.machines.streams.topology import InternalTopic, Topology, check, check_names
 
 API = api(
     key=88,
@@ -137,8 +139,8 @@ EndpointEntry, Endpoint, Active, Standby = (
 Wanted, WantedConfig = map(create_topics.API.request.struct, ("topics", "topics.configs"))
 
 TAGS_SINCE = 1
-CREATED_MAX = 100
-"""Most topics that one heartbeat creates. The next one follows soon."""
+CREATED_MAX = 500
+"""A heartbeat that has created so many partitions leaves the other topics to the next one, which follows soon."""
 TASK_OFFSET_INTERVAL_MS, ACCEPTABLE_RECOVERY_LAG = 60_000, 10_000
 """How often members report the offsets of their tasks, and the lag at which they do so at once. These are Kafka's."""
 
@@ -147,11 +149,7 @@ TASK_OFFSET_INTERVAL_MS, ACCEPTABLE_RECOVERY_LAG = 60_000, 10_000
 async def streams_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
     topology = topology_of(request.topology)
     if topology is not None:
-        require_group_type(ctx, "streams")
-        check_names(topology)
-        for name in sorted(topology.names):
-            ctx.require(Right.DESCRIBE_TOPIC, name)
-        check(topology)
+        await check_join(request.group_id, topology, ctx)
     groups = ctx.engine.groups
     result = await groups.streams_heartbeat(request.group_id, event_of(request, topology, ctx))
     response = Response(member_id=request.member_id, member_epoch=result.member_epoch)
@@ -175,9 +173,28 @@ async def streams_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
     return response
 
 
+async def check_join(group_id: str, topology: Topology, ctx: RequestContext) -> None:
+    """Raise an error if the topology is invalid, or if the client may not describe its topics.
+
+    Those of the group count, too: a member with an earlier topology gets the tasks of the group's.
+    """
+    require_group_type(ctx, "streams")
+    check_names(topology)
+    for name in sorted(topology.names):
+        ctx.require(Right.DESCRIBE_TOPIC, name)
+    check(topology)
+    [group] = await ctx.engine.groups.describe([group_id])  # an error is left to the heartbeat
+    if isinstance(group, StreamsGroup):
+        require_topics(group.topology.names, ctx)
+
+
 async def create_internal_topics(missing: Sequence[InternalTopic], ctx: RequestContext) -> str | None:
     """Create topics as if the client had sent CreateTopics. Returns why the first one failed, if one does."""
-    for topic in missing[:CREATED_MAX]:
+    created = 0
+    for topic in missing:
+        if created >= CREATED_MAX:
+            break
+        created += topic.partitions
         wanted = Wanted(
             name=topic.name,
             num_partitions=topic.partitions,
@@ -185,7 +202,7 @@ async def create_internal_topics(missing: Sequence[InternalTopic], ctx: RequestC
             configs=[WantedConfig(*each) for each in topic.configs],
         )
         try:
-            await create_topics.create_topic(wanted, False, ctx)
+            await create_topics.create_topic(wanted, False, ctx, rejects=True)
         except KafkaError as error:
             if error.code is not ErrorCode.TOPIC_ALREADY_EXISTS:  # the heartbeat of another member has created it
                 return f"{topic.name} could not be created: {error.message[:500]}"

@@ -19,6 +19,8 @@ from redbroker.wire.schema import Struct
 
 TOPOLOGY_BYTES_MAX = 1 << 20
 """Enough for thousands of internal topics. The topology is written with each change of its group."""
+ID_CHARACTERS_MAX = 200
+"""Redis stores the id of a member with each of its partitions, and a space after it. Kafka Streams uses a UUID."""
 ENTRY_BYTES = 20
 """What an offset or a tag takes in the stored group, without its texts."""
 
@@ -96,6 +98,8 @@ def invalid_field(request: Any, settings: Settings) -> str | None:
     for name in ("group_id", "member_id", "instance_id", "rack_id"):
         if (text := getattr(request, name)) is not None and not text.strip():
             return f"The {name.replace('_', ' ')} must not be empty or blank."
+    if len(request.member_id) > ID_CHARACTERS_MAX or " " in request.member_id:
+        return f"The member id must have at most {ID_CHARACTERS_MAX} characters, and no space."
     if request.member_epoch == 0 and request.rebalance_timeout_ms == -1:
         return "A member that joins must set the rebalance timeout."
     if request.member_epoch == 0 and any(each is None or each for each in owned):

@@ -113,7 +113,7 @@ class StreamsGroup:
         """`topic:partition` -> `member id epoch client host`, for active tasks. Commits with an older epoch need it."""
         sources = self.sources()
         return {
-            f"{topic}:{number}": f"{each.id} {epoch} {each.client_id} {each.client_host}"
+            f"{topic}:{number}": f"{each.id} {epoch} {each.client_id[:200]} {each.client_host}"
             for each in self.members.values()
             for (subtopology, number), epoch in each.since.items()
             for topic, partitions in sources[subtopology].items()

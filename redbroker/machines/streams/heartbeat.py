@@ -135,8 +135,9 @@ def join(
     if topology.epoch >= group.topology.epoch and topology != group.topology:
         raise KafkaError(
             ErrorCode.INVALID_REQUEST,
-            "The group has another topology, and cannot change it. Fix: use another application.id. Or stop all members"
-            " and start one with group.protocol=classic, which keeps the offsets, before you use streams again.",
+            "The group has another topology, and cannot change it. Fix: start the new version with"
+            " group.protocol=classic when the group is Empty, and change back when it is Empty again. This keeps the"
+            " offsets. Or use another application.id.",
         )
     if member is None or not member.away:
         return group, member or Member(event.member_id)
@@ -185,7 +186,7 @@ def heartbeat(
     """Apply the heartbeat of a member that is in the group, or that joins it."""
     member = updated_member(known, event)
     group = updated_group(before, member, now_ms, settings, context)
-    check_tasks(group, event)
+    check_tasks(group, member, event)
     due_ms = group.delayed_until_ms or group.target_ms + settings.group_streams_assignment_interval_ms
     if group.epoch > group.target_epoch and (now_ms >= due_ms or not (group.target_ms or group.delayed_until_ms)):
         group = new_target(group, now_ms)
@@ -267,10 +268,14 @@ def placement(client: Client, static: bool) -> object:
     return (client.topology_epoch, client.rack_id, client.tags, client.process_id) if static else client
 
 
-def check_tasks(group: StreamsGroup, event: StreamsHeartbeat) -> None:
-    """Raise INVALID_REQUEST if a member reports a task that the topology does not have."""
+def check_tasks(group: StreamsGroup, member: Member, event: StreamsHeartbeat) -> None:
+    """Raise INVALID_REQUEST if a member reports a task that the topology does not have, unless it got the task.
+
+    A topic may have been created again with fewer partitions. The member must then revoke the others, and not stop.
+    """
     if event.owned is not None and group.configured.ready:
-        for subtopology, number in {(each, 0) for each in event.subtopologies}.union(*event.owned):
+        reported = {(each, 0) for each in event.subtopologies}.union(*event.owned)
+        for subtopology, number in reported.difference(*member.assigned, *member.revoking):
             if not 0 <= number < group.configured.tasks.get(subtopology, 0):
                 message = f"The topology has no task {subtopology[:100]}_{number}."
                 raise KafkaError(ErrorCode.INVALID_REQUEST, message)

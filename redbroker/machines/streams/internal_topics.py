@@ -22,7 +22,7 @@ from enum import IntEnum
 from redbroker.machines.streams.topology import InternalTopic, Subtopology, Topology, invalid, listed
 
 PARTITIONS_MAX = 100_000
-"""If its tasks read more partitions, a topology is never ready. A small request could occupy a worker for minutes."""
+"""If its tasks use more partitions, a topology is never ready. A small request could occupy a worker for minutes."""
 
 
 class Status(IntEnum):
@@ -44,7 +44,7 @@ class Configured:
     subtopologies: tuple[Subtopology, ...] | None
     """Sorted by id, with the partitions of their internal topics. None if those cannot be decided."""
     tasks: Mapping[str, int]
-    """The number of tasks by subtopology id. Assign them only if `ready`: until then, it has no limit."""
+    """The number of tasks by subtopology id."""
     missing: tuple[InternalTopic, ...] = ()
     """The internal topics to create."""
     problem: tuple[Status, str] | None = None
@@ -94,14 +94,15 @@ def decide(topology: Topology, existing: dict[str, int]) -> Configured:
         for each in topology.subtopologies
     )
     tasks = {each.id: tasks_of(each) for each in subtopologies}
+    total = sum(tasks[each.id] * (len(each.sources) + len(each.changelogs)) for each in subtopologies)
+    if total > PARTITIONS_MAX:
+        raise PartitionsError(
+            f"The tasks would use {total} partitions, but the limit of a group is {PARTITIONS_MAX}."
+            " fix: use topics with fewer partitions, or split the application"
+        )
     if missing := missing_topics(subtopologies, existing):
         message = f"Internal topics are missing: {listed(topic.name for topic in missing)}."
         return Configured(subtopologies, tasks, missing, (Status.MISSING_INTERNAL_TOPICS, message))
-    if (total := sum(tasks[each.id] * len(each.sources) for each in subtopologies)) > PARTITIONS_MAX:
-        raise PartitionsError(
-            f"The tasks would read {total} partitions, but the limit of a group is {PARTITIONS_MAX}."
-            " fix: use topics with fewer partitions, or split the application"
-        )
     return Configured(subtopologies, tasks)
 
 

@@ -7,12 +7,13 @@ from typing import Any
 import pytest
 
 from redbroker.broker.api import streams_group_heartbeat
+from redbroker.broker.api.alter_client_quotas import API as ALTER_QUOTAS
 from redbroker.broker.api.streams_group_heartbeat import API
 from redbroker.broker.authorizer import Authorizer, Right
 from redbroker.engine.cluster.rendezvous import Worker
 from redbroker.errors import ErrorCode
 from redbroker.machines.streams.internal_topics import Status
-from tests.support.streams_groups import Changelog, Subtopology, joining
+from tests.support.streams_groups import Changelog, Subtopology, Topology, joining
 from tests.support.worker import DirectWorker
 
 COUNT = Subtopology("0", ["clicks"], state_changelog_topics=[Changelog("counts-changelog")])
@@ -64,10 +65,39 @@ async def test_internal_topics_need_the_right_to_create_them(workers: list[Direc
     assert active(await beat(worker, await beat(worker, joined))) == [0, 1]
 
 
+async def test_an_earlier_topology_does_not_open_the_topics_of_the_group(workers: list[DirectWorker]) -> None:
+    class NoTopics(Authorizer):
+        def allows(self, session: Any, right: Right, name: str) -> bool:
+            return right is not Right.DESCRIBE_TOPIC
+
+    await workers[0].send(API, 1, **joining(topology=Topology(1, [COUNT])))
+    workers[0].broker.authorizer = NoTopics()
+    response = await workers[0].send(API, 1, **joining(member_id="b"))
+    assert response.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
+
+
+async def test_no_topic_is_created_for_a_topology_with_too_many_partitions(workers: list[DirectWorker]) -> None:
+    await workers[0].topic("wide", 101)
+    stores = Subtopology("0", ["wide"], state_changelog_topics=[Changelog(f"log-{n}") for n in range(1_000)])
+    response = await workers[0].send(API, 1, **joining(stores))
+    assert response.status[0].status_code == Status.INCORRECTLY_PARTITIONED_TOPICS
+    assert workers[0].engine.topics.all().keys() == {"clicks", "wide"}
+
+
+async def test_a_quota_limits_the_creation_of_internal_topics(workers: list[DirectWorker]) -> None:
+    await workers[0].topic("wide", 100)
+    entity = [ALTER_QUOTAS.request.struct("entries.entity")("client-id", None)]
+    ops = [ALTER_QUOTAS.request.struct("entries.ops")("controller_mutation_rate", 1.0, False)]
+    await workers[0].send(ALTER_QUOTAS, 1, entries=[ALTER_QUOTAS.request.struct("entries")(entity, ops)])
+    stores = Subtopology("0", ["wide"], state_changelog_topics=[Changelog(name) for name in "xy"])
+    response = await workers[0].send(API, 1, **joining(stores))
+    assert "y could not be created" in response.status[0].status_detail
+
+
 async def test_many_internal_topics_take_several_heartbeats(
     workers: list[DirectWorker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streams_group_heartbeat, "CREATED_MAX", 2)
+    monkeypatch.setattr(streams_group_heartbeat, "CREATED_MAX", 4)
     stores = Subtopology("0", ["clicks"], state_changelog_topics=[Changelog(name) for name in "xyz"])
     joined = await workers[0].send(API, 1, **joining(stores))
     assert workers[0].engine.topics.all().keys() == {"clicks", "x", "y"}
@@ -81,7 +111,10 @@ async def test_many_internal_topics_take_several_heartbeats(
         (joining(COUNT, process_id="p" * 300_000), ErrorCode.INVALID_REQUEST),
         (joining(COUNT, client_tags=[Tag("", "")] * 20_000), ErrorCode.INVALID_REQUEST),
         (joining(COUNT, task_offsets=[Offset("0", n, 0) for n in range(20_000)]), ErrorCode.INVALID_REQUEST),
-        (joining(*[Subtopology(f"{n:999}", ["clicks"]) for n in range(1_000)]), ErrorCode.STREAMS_INVALID_TOPOLOGY),
+        (joining(COUNT, member_id="a" * 201), ErrorCode.INVALID_REQUEST),
+        (joining(COUNT, member_id="a 1"), ErrorCode.INVALID_REQUEST),
+        (joining(Subtopology("0" * 51, ["clicks"])), ErrorCode.STREAMS_INVALID_TOPOLOGY),
+        (joining(Subtopology("0", [f"{n:0200}" for n in range(6_000)])), ErrorCode.STREAMS_INVALID_TOPOLOGY),
     ],
 )
 async def test_what_is_too_large_is_rejected(workers: list[DirectWorker], fields: Any, code: ErrorCode) -> None:

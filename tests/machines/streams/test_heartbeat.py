@@ -125,6 +125,15 @@ def test_a_member_that_does_not_revoke_is_removed_unless_no_worker_checked_it(la
     assert ("a" in story.group.members) == stays
 
 
+def test_a_member_revokes_the_tasks_of_partitions_that_are_gone() -> None:
+    story = Story()
+    had = story.join("a").assigned
+    story.topics["clicks"] = Topic(UUID(int=9), 1)
+    for _ in range(2):
+        assert story.beat("a", owned=had).assigned.active == had.active - {("0", 1)}
+    assert code_of(story.beat("a", owned=Tasks(frozenset({("0", 2)})))) == ErrorCode.INVALID_REQUEST
+
+
 def test_a_pause_extends_the_time_to_revoke() -> None:
     story = Story()
     story.join("a")

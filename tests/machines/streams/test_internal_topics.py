@@ -53,7 +53,7 @@ def missing(result: Configured) -> dict[str, int]:
         ([part("a", writes="r"), part("b", writes="s"), part(r=0, s=0, joins=True)], {"r": 6, "s": 6}, [2, 6, 6]),
         ([part("b", writes="r s"), part(r=0, s=3, joins=True)], {"r": 3, "s": 3}, [6, 3]),
         ([part("b", writes="r s"), part(r=0, joins=True), part(s=3)], {"r": 3, "s": 3}, [6, 3, 3]),
-        ([part(r=2**31 - 1, log="log")], {"r": 2**31 - 1, "log": 2**31 - 1}, [2**31 - 1]),
+        ([part(r=50_000, log="log")], {"r": 50_000, "log": 50_000}, [50_000]),
     ],
 )
 def test_partitions_and_tasks(parts: list[Subtopology], topics: dict[str, int], tasks: list[int]) -> None:
@@ -108,6 +108,7 @@ def test_partitions_that_nothing_determines(parts: list[Subtopology], words: str
 def test_a_topology_with_too_many_tasks_is_not_ready() -> None:
     assert configured(part("a"), part("big"), big=PARTITIONS_MAX - 2).ready
     assert "100001 partitions" in configured(part("a"), part("big"), big=PARTITIONS_MAX - 1).problem[1]
+    assert not configured(part(r=2**31 - 1)).missing
     assert not configured(part("a big"), big=PARTITIONS_MAX - 1).ready
 
 
