@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import time
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ import anyio
 import hiredis
 import pytest
 
+from redbroker.broker.api.describe_client_quotas import API as DESCRIBE_QUOTAS
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import partition_of
@@ -18,6 +20,7 @@ from redbroker.engine.quorum.voter_file import Member, VoterFile
 from redbroker.machines.quorum.state import QuorumState
 from tests.support.command import command
 from tests.support.servers import Server, redis_binary
+from tests.support.worker import response_of
 from tests.system.stored import streams_group
 from tests.system.stored.cluster import GROUPS, TOPICS, a_worker, read_audit, until_forgotten
 from tests.system.stored.fixture import FIXTURES, a_folder, commands_of, finish, read, unpack
@@ -57,11 +60,22 @@ def load(folder: Path, server: Server) -> None:
             server.command("ZADD", beats, int(time.time() + 300) * 1000, member)
 
 
+def quotas_of(fact: str) -> Any:
+    """The entries of a DescribeClientQuotas response. Releases differ in the order of an entry's names and values."""
+    [body] = ast.literal_eval(fact)
+    return [
+        ({each.entity_type: each.entity_name for each in entry.entity}, {each.key: each.value for each in entry.values})
+        for entry in response_of(DESCRIBE_QUOTAS, 0, body).entries
+    ]
+
+
 def differences(before: Any, now: Any, place: str = "") -> list[str]:
     """Where facts differ. pytest's own comparison would be long."""
     if isinstance(before, dict) and isinstance(now, dict):
         names = sorted(before.keys() | now.keys())
         return [each for name in names for each in differences(before.get(name), now.get(name), f"{place}/{name}")]
+    if place.endswith("/quotas"):
+        before, now = quotas_of(before), quotas_of(now)
     return [] if before == now else [f"{place}: {before} -> {now}"]
 
 

@@ -8,7 +8,6 @@ import pytest
 
 from redbroker.broker.api import api_versions
 from redbroker.broker.api.update_features import API, SAFE_DOWNGRADE, UNSAFE_DOWNGRADE, UPGRADE
-from redbroker.engine.cluster import workers as registry
 from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker
 
@@ -39,9 +38,9 @@ async def test_only_the_finalized_level_is_accepted(worker: DirectWorker) -> Non
 async def test_an_upgrade_names_the_worker_of_an_older_version(
     workers: list[DirectWorker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with monkeypatch.context() as older:
-        older.setattr(registry, "ANNOUNCED", (("group.version", 1), ("share.version", 1)))
-        await workers[1].engine.workers.register("127.0.0.1", 19_093)
+    older = workers[1].engine.workers
+    monkeypatch.setattr(older, "_features", lambda: (("group.version", 1), ("share.version", 1)))
+    await older.register("127.0.0.1", 19_093)
     await workers[0].engine.workers.refresh()
     assert await check_that_only_finalized_levels_are_accepted(workers[0]) == {"group.version": 1, "share.version": 1}
     assert "127.0.0.1:19093 does not support it" in (await update(workers[0], "share.version", 2)).error_message

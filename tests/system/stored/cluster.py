@@ -407,9 +407,17 @@ def read_topics(admin: Any, names: list[str]) -> dict[str, Any]:
 
 
 def changed(configs: dict[str, Any]) -> dict[str, Any]:
-    """The configs that clients have set, without those of the worker's settings."""
+    """The configs that clients have set, without those of the worker's settings.
+
+    As in Kafka, the cluster always has a dynamic default for min.insync.replicas. No client has set it here.
+    """
     others = (kafka.ConfigSource.DEFAULT_CONFIG.value, kafka.ConfigSource.STATIC_BROKER_CONFIG.value)
-    return {name: each.value for name, each in configs.items() if each.source not in others}
+    always = ("min.insync.replicas", kafka.ConfigSource.DYNAMIC_DEFAULT_BROKER_CONFIG.value)
+    return {
+        name: each.value
+        for name, each in configs.items()
+        if each.source not in others and (name, each.source) != always
+    }
 
 
 def offsets(admin: Any, places: list[TopicPartition], wanted: Any, **more: Any) -> dict[str, int]:
