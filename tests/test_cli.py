@@ -38,7 +38,10 @@ def test_every_command_explains_itself(name: str) -> None:
     assert "--help" in result.out
 
 
-SLOW = {"pydantic", "rich", "redis", "structlog", "confluent_kafka", "redbroker.engine.assembly", "redbroker.cli.bench"}
+SLOW = {
+    "pydantic", "rich", "redis", "structlog", "confluent_kafka", "redbroker.engine.assembly",
+    "redbroker.machines.streams", "redbroker.cli.bench",
+}  # fmt: skip
 """Modules whose import needs a large part of the time of a call. The last stands for all other commands."""
 IMPORTS = """
 import atexit, sys, typer
@@ -60,7 +63,7 @@ main()
         ("size --per-day 5GB --keep 7d -p 3", 0, {"rich"}),
         ("topic cr<Tab>", 0, set()),
         ("topic list --format json", 0, {"redbroker.engine.assembly"}),
-        ("lag --format json", 0, {"redbroker.engine.assembly"}),
+        ("lag --format json", 0, {"redbroker.engine.assembly", "redbroker.machines.streams"}),
         ("consume missing", 1, {"redbroker.engine.assembly"}),
     ],
 )

@@ -16,16 +16,11 @@ import orjson
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines import classic_group, consumer_group, later_group, migration, share_group
 from redbroker.machines.classic_group import ClassicGroup, Heartbeat, JoinGroup, LeaveGroup, Member, SyncGroup
-from redbroker.machines.consumer_group import ConsumerGroup, ConsumerHeartbeat
+from redbroker.machines.consumer_group import ConsumerGroup
 from redbroker.machines.group import CONSUMER_PROTOCOL, Group, LaterValue, Refresh, Step
 from redbroker.machines.later_group import LaterGroup
 from redbroker.machines.reconciliation import member_to_json
-from redbroker.machines.share_group import ChangeOffsets, ShareGroup, ShareHeartbeat
-from redbroker.machines.streams import group as streams_group
-from redbroker.machines.streams import heartbeat as streams_heartbeat
-from redbroker.machines.streams.group import StreamsGroup
-from redbroker.machines.streams.heartbeat import StreamsHeartbeat
-from redbroker.machines.streams.member import Member as StreamsMember
+from redbroker.machines.share_group import ShareGroup
 from redbroker.types import TopicPartition
 from redbroker.wire.consumer_protocol import read_assignment, read_topics
 from redbroker.wire.schema import MalformedMessage
@@ -46,8 +41,8 @@ class GroupType(NamedTuple):
     `from_json` reads the stored value, and `member_to_json` returns that of a member.
     `owners` returns `topic:partition` -> `member id epoch client host`.
     `subscribed` returns whether a member reads a topic.
-    `events` create a group of this type. `converts` are the types of groups that they change to this type; groups of
-    others reject them.
+    `events` names the classes that create a group of this type. `converts` are the types of groups that they change to
+    this type; groups of others reject them.
     """
 
     step: Callable[[Any, Any, int, Settings, GroupContext], Step]
@@ -55,7 +50,7 @@ class GroupType(NamedTuple):
     member_to_json: Callable[[Any], Any]
     owners: Callable[[Any], Mapping[str, str]]
     subscribed: Callable[[Any, str], bool]
-    events: tuple[type, ...] = ()
+    events: tuple[str, ...] = ()
     converts: tuple[str, ...] = ()
 
 
@@ -64,7 +59,7 @@ def step(group: Group | None, event: Any, now_ms: int, settings: Settings, conte
     if isinstance(group, LaterGroup):
         return later_group.step(group, event)
     current = "classic" if group is None else group.type
-    wanted = TYPE_BY_EVENT.get(type(event), current)
+    wanted = TYPE_BY_EVENT.get(type(event).__name__, current)
     if group is not None and current not in (wanted, *GROUP_TYPES[wanted].converts):
         return Step(group, wrong_type(wanted))
     return GROUP_TYPES[wanted].step(group, event, now_ms, settings, context)
@@ -183,16 +178,25 @@ def not_classic(group: Any, event: Any, now_ms: int, settings: Settings) -> Step
 
 def streams_step(group: Any, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
     """Apply an event to a streams group, or its heartbeat to a classic group."""
+    from redbroker.machines.streams import heartbeat  # few processes need it, and each command would load it
+
     if isinstance(group, ClassicGroup):
         if group.members or event.member_epoch != 0:
             return Step(group, wrong_type("streams"))
-        result = streams_heartbeat.step(None, event, now_ms, settings, context)
+        result = heartbeat.step(None, event, now_ms, settings, context)
     elif isinstance(event, JoinGroup) and not group.members:
         result = classic_group.step(None, event, now_ms, settings)
     else:
         rejected = not_classic(group, event, now_ms, settings)
-        return rejected or streams_heartbeat.step(group, event, now_ms, settings, context)
+        return rejected or heartbeat.step(group, event, now_ms, settings, context)
     return result if result.group else replace(result, group=group)
+
+
+def streams_from_json(value: Mapping[str, Any]) -> Group:
+    """Read a stored streams group."""
+    from redbroker.machines.streams.group import from_json
+
+    return from_json(value)
 
 
 # --- the table ---------------------------------------------------------------------------------------------------
@@ -201,15 +205,15 @@ GROUP_TYPES = {
     "classic": GroupType(classic_step, ClassicGroup.from_json, Member.to_json, classic_owners, classic_subscribed),
     "consumer": GroupType(
         migration.step, consumer_group.from_json, member_to_json, ConsumerGroup.owners, ConsumerGroup.subscribed,
-        events=(ConsumerHeartbeat,), converts=("classic",),
+        events=("ConsumerHeartbeat",), converts=("classic",),
     ),
     "share": GroupType(
         share_step, share_group.from_json, member_to_json, lambda group: {}, ShareGroup.subscribed,
-        events=(ShareHeartbeat, ChangeOffsets),
+        events=("ShareHeartbeat", "ChangeOffsets"),
     ),
     "streams": GroupType(
-        streams_step, streams_group.from_json, StreamsMember.to_json, StreamsGroup.owners, StreamsGroup.subscribed,
-        events=(StreamsHeartbeat,), converts=("classic",),
+        streams_step, streams_from_json, lambda member: member.to_json(), lambda group: group.owners(),
+        lambda group, topic: group.subscribed(topic), events=("StreamsHeartbeat",), converts=("classic",),
     ),
 }  # fmt: skip
 TYPE_BY_EVENT = {event: name for name, each in GROUP_TYPES.items() for event in each.events}

@@ -39,7 +39,6 @@ from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.group import Delayed, Group, GroupContext, Refresh
 from redbroker.machines.later_group import LaterGroup
 from redbroker.machines.share_group import ShareGroup, ShareHeartbeat
-from redbroker.machines.streams.heartbeat import StreamsHeartbeat, StreamsResponse
 from redbroker.machines.subscriptions import Visible
 from redbroker.wire.consumer_protocol import read_assignment, read_subscription, write_assignment
 
@@ -50,6 +49,7 @@ if TYPE_CHECKING:
     from redbroker.engine.cluster.topics import Topics
     from redbroker.engine.shares.shares import Shares
     from redbroker.engine.storage import Storage
+    from redbroker.machines.streams.heartbeat import StreamsHeartbeat, StreamsResponse
 
 log = logging.getLogger(__name__)
 
