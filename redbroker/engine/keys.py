@@ -163,6 +163,7 @@ Cluster: rb:{meta}:…
     lost           string   exists for some seconds while processes with tiered topics find Redis empty
     versions       hash     `topics` and `workers`: the time of the last change, always growing;
                             `listed`: equals `topics` while topics exist, see lua/lib/topics_lost.lua
+    journal        zset     the latest changes of `topics` and of configs, scored by version, see lua/lib/journal.lua
     cluster        string   cluster id
     needs          string   "<level> <version>": who can open the data, see cluster/level.py; missing: every version
     workers        hash     node id -> JSON {id, host, port, rack, listeners, settings, features, instance, started_ms}
@@ -389,6 +390,7 @@ class MetaKeys:
         "group_configs",
         "group_creators",
         "groups",
+        "journal",
         "lost",
         "mirrors",
         "missing",
@@ -420,6 +422,7 @@ class MetaKeys:
         self.group_configs = f"{stem}group_configs".encode()
         self.deleted = f"{stem}deleted".encode()
         self.versions = f"{stem}versions".encode()
+        self.journal = f"{stem}journal".encode()
         self.unlogged = f"{stem}unlogged".encode()
         self.taken = f"{stem}taken".encode()
         self.cluster = f"{stem}cluster".encode()

@@ -20,10 +20,13 @@ class TopicCache:
 
     def __init__(self, settings: Settings) -> None:
         self._static = static_configs(settings)
+        self._broker_configs: Mapping[str, str] = {}
         self._defaults: Mapping[str, str] = topic_defaults({}, self._static)
         self._topics: dict[str, Topic] = {}
         self._by_id: dict[UUID, Topic] = {}
         self._stored: dict[str, bytes] = {}  # by name: the JSON of each topic
+        self._tiered: set[str] = set()
+        self._dotted: dict[str, str] = {}  # names with `.`, by their spelling with `_`
         self._watchers: set[Callable[[], None]] = set()
         self.version = 0
         """Grows with each change. Callers compare it to notice changes."""
@@ -51,21 +54,22 @@ class TopicCache:
 
     # --- private: used by Topics ---------------------------------------------------------------------------
 
-    def _replace_all(self, topics: Mapping[str, bytes], broker_configs: Mapping[str, str]) -> None:
-        """Replace all topics (their JSON by name). The broker configs determine the defaults of topic configs.
+    def _update(self, topics: Mapping[str, bytes], broker_configs: Mapping[str, str]) -> None:
+        """Replace these topics by their JSON; an empty value removes one. The broker configs determine the defaults.
 
         If one cannot be read, it raises the error after it has replaced the others.
         """
-        defaults = topic_defaults(broker_configs, self._static)
-        if defaults != self._defaults:
-            self._defaults = defaults
-            self._stored.clear()  # the defaults are part of each topic, so all must be unpacked again
-        for name in self._topics.keys() - topics.keys():
-            self._remove(self._topics[name])
+        if broker_configs != self._broker_configs:
+            self._broker_configs, defaults = broker_configs, topic_defaults(broker_configs, self._static)
+            if defaults != self._defaults:  # they are part of each topic, so all must be unpacked again
+                self._defaults, topics = defaults, {**self._stored, **topics}
         errors = []
         for name, stored in topics.items():
             try:
-                self._put(name, stored)
+                if stored:
+                    self._put(name, stored)
+                elif name in self._topics:
+                    self._remove(self._topics[name])
             except KafkaError as error:
                 errors.append(error)
         if errors:
@@ -75,25 +79,36 @@ class TopicCache:
         return unpack_topic(name, stored, self._defaults)
 
     def _put(self, name: str, stored: bytes) -> Topic:
-        topic = self._topics.get(name)
-        if topic is not None and self._stored.get(name) == stored:
-            return topic
-        if topic is not None:
-            self._by_id.pop(topic.id, None)
-        topic = self._topics[name] = self._unpack(name, stored)
-        self._notify()
-        self._by_id[topic.id] = topic
+        before = self._topics.get(name)
+        if before is not None and self._stored[name] == stored and before.defaults is self._defaults:
+            return before
+        topic = self._unpack(name, stored)
+        if before is not None:
+            self._by_id.pop(before.id, None)
+        self._topics[name] = self._by_id[topic.id] = topic
         self._stored[name] = stored
+        (self._tiered.add if topic.tiered else self._tiered.discard)(name)
+        if "." in name:
+            self._dotted[name.replace(".", "_")] = name
+        self._notify()
         return topic
 
     def _remove(self, topic: Topic) -> None:
         """Remove a topic, unless another one has its name now."""
-        cached = self._topics.get(topic.name)
+        name, flat = topic.name, topic.name.replace(".", "_")
+        cached = self._topics.get(name)
         if cached is not None and cached.id == topic.id:
-            del self._topics[topic.name]
-            self._notify()
-            self._stored.pop(topic.name, None)
+            del self._topics[name], self._stored[name]
             self._by_id.pop(topic.id, None)
+            self._tiered.discard(name)
+            if self._dotted.get(flat) == name:
+                del self._dotted[flat]
+            self._notify()
+
+    def _colliding(self, name: str) -> str | None:
+        """The topic whose name differs from this one at most in `.` and `_`."""
+        flat = name.replace(".", "_")
+        return flat if flat in self._topics else self._dotted.get(flat)
 
     def _notify(self) -> None:
         self.version += 1

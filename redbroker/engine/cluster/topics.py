@@ -2,7 +2,8 @@
 
 Redis stores all topics in one hash, and one script makes each change. So if two workers create the same topic, only one
 succeeds. Every process caches all topics. It reloads them when a notification on the `changes` channel arrives, and
-every `metadata_refresh_ms` in case one was lost. If nothing has changed, this is one small call.
+every `metadata_refresh_ms` in case one was lost. If nothing has changed, this is one small call. Otherwise it reads
+the topics that the journal names (lua/lib/journal.lua), or all if the journal has a gap.
 
 A topic that is deleted and created again gets a new id.
 """
@@ -85,8 +86,9 @@ class Topics(TopicCache):
         self._deletions = Deletions(storage, keys, drop_partitions)
         self._creators = Creators(storage, keys.topics, keys.topic_creators, "topics_max", settings.topics_max)
         self.configs = Configs(settings, durability, keys, self._store_configs, self._check_defaults)
-        self._read_version = b""  # the version in Redis of what is cached
-        self._written_version = 0  # the newest version that this process has written
+        self._read_version = 0  # the version in Redis of what is cached
+        self._position = b""  # the same as an entry of the journal; empty if everything must be read
+        self._unread: dict[str, int] = {}  # topics that changed in the cache without a reload, and their versions
         self._changed = anyio.Event()
         self._reloading = anyio.Lock()
         self._calls = 0  # of `reload`
@@ -104,6 +106,7 @@ class Topics(TopicCache):
         topic = self._topics.get(name)
         if topic is None and (stored := await self._storage.call(self._keys.topics, "HGET", self._keys.topics, name)):
             topic = self._put(name, stored)
+            self._unread.setdefault(name, 0)
         return topic
 
     async def exists(self, topic: Topic) -> bool:
@@ -140,7 +143,7 @@ class Topics(TopicCache):
 
         Raises COORDINATOR_NOT_AVAILABLE as `check_lost`. Without tiered topics, there is nothing to wait for.
         """
-        if self._has_tiered():
+        if self._tiered:
             with contextlib.suppress(KafkaError):
                 await self.reload()
             self.check_lost(ErrorCode.COORDINATOR_NOT_AVAILABLE)
@@ -169,13 +172,14 @@ class Topics(TopicCache):
         if validate_only:
             await self._check_new(name)
             return Topic(name, topic_id, count, overrides, 0, self._defaults)
-        if self._has_tiered():
+        if self._tiered:
             await self.reload()  # raises an error if Redis was emptied
         if lost := await self._find_logs(name):
             topic_id = lost[0]
             count = max(count, lost[1]) if partitions in (None, -1) else count
         keys = self._keys
-        changed, args = (keys.topics, keys.versions, keys.changes), (name, topic_id.hex, count, orjson.dumps(overrides))
+        changed = keys.topics, keys.versions, keys.changes, keys.journal
+        args = (name, topic_id.hex, count, orjson.dumps(overrides))
         note = self._changes.note("create topic", topic=name, partitions=count)
         version, created = await self._creators.create(
             name, lambda most: self._write("create_topic", changed, (*args, most), note)
@@ -250,11 +254,11 @@ class Topics(TopicCache):
         keys = self._keys
         version = await self._write(
             "delete_topic",
-            (keys.topics, keys.deleted, keys.versions, keys.changes, keys.tier, keys.waste),
+            (keys.topics, keys.deleted, keys.versions, keys.changes, keys.journal, keys.tier, keys.waste),
             (name, topic.hex),
             self._changes.note("delete topic", topic=name),
         )
-        self._written_version = max(self._written_version, int(version))
+        self._unread[name] = int(version)
         self._remove(topic)
         self._creators.forget(name)
         try:
@@ -315,7 +319,7 @@ class Topics(TopicCache):
         self._changed.set()
 
     async def reload(self, *, check: bool = False) -> None:
-        """Read all topics and configs, if they have changed.
+        """Read the topics and configs that have changed.
 
         Raises KAFKA_STORAGE_ERROR if Redis has lost the list of topics. If the version is unchanged, this is noticed
         only with `check`. Raises UNSUPPORTED_VERSION, after it has read all others, if a topic has an unknown form. It
@@ -337,41 +341,50 @@ class Topics(TopicCache):
                 raise self._reload_error
 
     async def _reload(self, check: bool) -> None:
+        # A failover may have lost what this process has written or found. Then the journal does not name it.
+        unread, self._unread = self._unread, {}
+        try:
+            await self._load(check, unread)
+        except BaseException:
+            self._unread = unread | self._unread
+            raise
+
+    async def _load(self, check: bool, names: Iterable[str]) -> None:
         keys = self._keys
-        written = self._written_version
-        # If this process has written a version that it has not read yet, a failover may have lost it. Then the
-        # versions cannot be compared, so everything is read.
-        known = self._read_version if written <= int(self._read_version or 0) else b""
-        reply = await self._storage.run(
+        position, *reply = await self._storage.run(
             script("load_topics"),
-            (keys.topics, keys.configs, keys.group_configs, keys.deleted, keys.versions, keys.lost, keys.needs),
-            (known, int(check), LEVEL),
-        )
-        emptied = reply[0] == b"0" < self._read_version and bool(self._topics)
+            (keys.topics, keys.configs, keys.group_configs, keys.deleted, keys.versions, keys.lost, keys.needs,
+             keys.journal),
+            (self._position, int(check), LEVEL, *names),
+        )  # fmt: skip
+        version = int(position.partition(b" ")[0])
+        emptied = version == 0 < self._read_version and bool(self._topics)
         self.losses += emptied and not self._lost
-        self._lost = reply[0] == b"0" and self._has_tiered()  # also if the version is known: the data can be back
-        if len(reply) == 1:
+        self._lost = version == 0 and bool(self._tiered)  # also if the position is known: the data can be back
+        if not reply:
             return
         if self._lost:
             await self._storage.call(
                 keys.lost, "SET", keys.lost, "1", "PX", LOST_REFRESHES * self._settings.metadata_refresh_ms
             )
         self.check_lost()
-        if self._written_version > written and int(reply[0]) < self._written_version:  # outdated by a new change
-            self.changed()
-            return
-        self._written_version = int(reply[0])  # lower than before if a failover has lost a change
-        topics, configs, group_configs, deleted = map(parse_hash, reply[1:])
-        if self.configs.read(configs, group_configs):
-            self._notify()  # groups read their configs when the topics have changed
         if emptied:
             log.error(
                 "Redis was emptied, by FLUSHALL or a lost disk. All topics (%d) and groups are lost. fix: stop workers"
                 " and apps, and restore a backup. Until then, new records go to new topics.", len(self._topics),
             )  # fmt: skip
+        self._position = b""  # if a topic cannot be read, the cache is at no position
+        topics, deleted, *configs = map(parse_hash, reply[1:])
+        if reply[0]:
+            topics = dict.fromkeys(self._topics.keys() - topics.keys(), b"") | topics
+        for name, written in self._unread.items():
+            if written > version:  # this process has changed it after Redis has replied
+                topics.pop(name, None)
+        if configs and self.configs.read(*configs):
+            self._notify()  # groups read their configs when the topics have changed
         self._deletions.note(deleted)
-        self._replace_all(topics, self.configs.broker)
-        self._read_version = bytes(reply[0])
+        self._update(topics, self.configs.broker)
+        self._position, self._read_version = bytes(position), version
 
     async def run(self) -> None:
         """Reload after each notification, and every `metadata_refresh_ms`. Never returns."""
@@ -392,16 +405,13 @@ class Topics(TopicCache):
 
     # --- private -------------------------------------------------------------------------------------------
 
-    def _has_tiered(self) -> bool:
-        return any(topic.tiered for topic in self._topics.values())
-
     async def _store_configs(self, key: bytes, values: Mapping[str, str | None]) -> None:
         if not values:
             return
         keys = self._keys
         note = self._changes.note("change configs", **assignments(values))
-        version = await self._write("set_configs", (key, keys.versions, keys.changes), (orjson.dumps(values),), note)
-        self._written_version = max(self._written_version, int(version))
+        changed = key, keys.versions, keys.changes, keys.journal
+        await self._write("set_configs", changed, (orjson.dumps(values),), note)
         await self.reload()
 
     def _check_configs(self, configs: Mapping[str, str], before: Topic | None) -> None:
@@ -444,8 +454,7 @@ class Topics(TopicCache):
             raise KafkaError(
                 ErrorCode.POLICY_VIOLATION, f"topics_max ({self._settings.topics_max}) topics exist already."
             )
-        flat = name.replace(".", "_")
-        if other := next((each for each in self._topics if each.replace(".", "_") == flat), None):
+        if other := self._colliding(name):
             raise KafkaError(ErrorCode.INVALID_TOPIC_EXCEPTION, f"Topic {name} collides with existing topic {other}.")
 
     async def _read(self, name: str) -> tuple[bytes, Topic]:
@@ -471,7 +480,7 @@ class Topics(TopicCache):
                 return before, self._unpack(name, packed)
             version = int(
                 await self._write(
-                    "swap_topic", (keys.topics, keys.versions, keys.changes), (name, stored, packed), note
+                    "swap_topic", (keys.topics, keys.versions, keys.changes, keys.journal), (name, stored, packed), note
                 )
             )
             if version:
@@ -487,8 +496,8 @@ class Topics(TopicCache):
 
     def _wrote(self, version: int, name: str, stored: bytes) -> Topic:
         """Cache a topic that this process has written, unless a newer version was read while it waited for replicas."""
-        self._written_version = max(self._written_version, version)
-        if version > int(self._read_version or 0):
+        if version > self._read_version:
+            self._unread[name] = version
             return self._put(name, stored)
         written, newer = self._unpack(name, stored), self._topics.get(name)
         return written if newer is None or newer.id != written.id else newer

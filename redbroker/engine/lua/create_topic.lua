@@ -5,13 +5,13 @@
 --
 -- As in Kafka, a name that differs from an existing one only in '.' and '_' is rejected: metric names would collide.
 --
--- KEYS     topics versions changes
+-- KEYS     topics versions changes journal
 -- OPTIONAL unlogged
 -- ARGV     name topic_id partitions configs topics_max:int
 -- REST     others_max note
 -- RETURNS  version created_ms
 -- ERRORS   TOPIC_ALREADY_EXISTS INVALID_TOPIC_EXCEPTION POLICY_VIOLATION KAFKA_STORAGE_ERROR
--- USES     reject publish_change topics_lost collision keep_note
+-- USES     reject journal topics_lost collision keep_note
 
 local known = redis.call('HGET', topics, name)
 if known then
@@ -29,7 +29,7 @@ if other then
   return reject('INVALID_TOPIC_EXCEPTION', 'topic ' .. name .. ' collides with existing topic ' .. other)
 end
 
-local version = publish_change(versions, changes, 'topics')
+local version = publish_in_journal(journal, versions, changes, name)
 redis.call('HSET', topics, name,
   '{"id":"' .. topic_id .. '","partitions":' .. partitions .. ',"configs":' .. configs
     .. ',"created_ms":' .. version .. '}')

@@ -8,12 +8,12 @@
 -- `version` is 0 if this topic does not exist. If the call is sent twice, the second one also writes: WAIT would
 -- otherwise count replicas that still have the topic.
 --
--- KEYS     topics deleted versions changes tier waste
+-- KEYS     topics deleted versions changes journal tier waste
 -- OPTIONAL unlogged
 -- ARGV     name topic_id
 -- REST     others_max note
 -- RETURNS  version
--- USES     publish_change discard_objects keep_note
+-- USES     journal discard_objects keep_note
 
 local known = redis.call('HGET', topics, name)
 local topic = known and cjson.decode(known)
@@ -26,7 +26,7 @@ redis.call('HDEL', topics, name)
 redis.call('HSET', deleted, topic_id, string.format('{"name":"%s","partitions":%.0f,"created_ms":%.0f}',
   name, topic.partitions, topic.created_ms))
 if redis.call('EXISTS', tier) == 1 then discard_object(waste, topic_id .. ' ' .. name) end
-local version = publish_change(versions, changes, 'topics')
+local version = publish_in_journal(journal, versions, changes, name)
 if redis.call('EXISTS', topics) == 0 then redis.call('HDEL', versions, 'listed') end
 if unlogged then keep_note(unlogged, changes, ARGV[REST], ARGV[REST + 1]) end
 return version

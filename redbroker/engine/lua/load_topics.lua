@@ -1,17 +1,22 @@
--- load_topics: returns all topics, configs of brokers and groups, and topics whose logs are not deleted yet.
+-- load_topics: returns topics, configs of brokers and groups, and topics whose logs are not deleted yet.
 --
--- If the caller knows this version, only the version is returned. With `check`, a lost list of topics is an error
--- also then.
+-- `known` is the `position` that the caller has read last (lib/journal.lua). If the journal has all changes since then,
+-- `complete` is 0. `topics` then has those that have changed and each `name`, with an empty value if one does not
+-- exist. The configs are left out unless they have changed.
+--
+-- If there is nothing to return, only the position is returned. With `check`, a lost list of topics is an error also
+-- then.
 --
 -- While `lost` exists, processes that know of tiered topics have found Redis empty. New ones must not begin there.
 --
 -- `level` is the highest level of data that the caller can open, see cluster/level.py.
 --
--- KEYS     topics configs group_configs deleted versions lost needs
+-- KEYS     topics configs group_configs deleted versions lost needs journal
 -- ARGV     known check:int level:int
--- RETURNS  version topics configs group_configs deleted
+-- REST     name
+-- RETURNS  position complete topics deleted configs group_configs
 -- ERRORS   KAFKA_STORAGE_ERROR
--- USES     reject too_old topics_lost
+-- USES     reject too_old topics_lost journal
 
 local refusal = too_old(needs, level)
 if refusal then return refusal end
@@ -21,7 +26,22 @@ if version == '0' and known == '' and redis.call('EXISTS', lost) == 1 then
     .. 'processes continue. The bucket has the older records; fix: redbroker tier '
     .. 'recover. To begin without them, restart all workers and apps')
 end
-if (version ~= known or check == 1) and topics_lost(topics, versions) then return reject_lost(versions) end
-if version == known then return {version} end
-return {version, redis.call('HGETALL', topics), redis.call('HGETALL', configs), redis.call('HGETALL', group_configs),
-  redis.call('HGETALL', deleted)}
+local position = position_of(journal, version)
+local unchanged = position == known and #ARGV < REST
+if (not unchanged or check == 1) and topics_lost(topics, versions) then return reject_lost(versions) end
+if unchanged then return {position} end
+
+local changed, found = changed_between(journal, known, position), {}
+if changed then
+  for i = REST, #ARGV do changed[ARGV[i]] = true end
+  for name in pairs(changed) do
+    if name ~= '' then
+      found[#found + 1] = name
+      found[#found + 1] = redis.call('HGET', topics, name) or ''
+    end
+  end
+end
+local complete, unfinished = changed and 0 or 1, redis.call('HGETALL', deleted)
+if changed and not changed[''] then return {position, complete, found, unfinished} end
+return {position, complete, changed and found or redis.call('HGETALL', topics), unfinished,
+  redis.call('HGETALL', configs), redis.call('HGETALL', group_configs)}

@@ -257,9 +257,8 @@ class Recovery:
         keys, snapshot = self._keys, self._snapshot
         for key, name in ((keys.configs, "configs"), (keys.group_configs, "group_configs")):
             if snapshot.hashes.get(name) and not await self._storage.call(key, "HLEN", key):
-                await self._storage.run(
-                    script("set_configs"), (key, keys.versions, keys.changes), (orjson.dumps(snapshot.hashes[name]),)
-                )
+                changed = key, keys.versions, keys.changes, keys.journal
+                await self._storage.run(script("set_configs"), changed, (orjson.dumps(snapshot.hashes[name]),))
         if not only_read and await self._owner.compare() != 1:  # the old cluster has written its token once more
             await self._owner.claim()
         await record_alone(self._storage, self._settings, "restore from the bucket", cluster_id=self._cluster_id)

@@ -195,7 +195,8 @@ class Snapshots:
     async def _lines(self) -> AsyncIterator[bytes]:
         keys, security = self._keys, SecurityKeys(self._prefix)
         names = (keys.topics, keys.configs, keys.group_configs, keys.deleted, keys.versions, keys.lost, keys.needs)
-        _, topics, configs, group_configs, _ = await self._storage.run(script("load_topics"), names, ("", 1, LEVEL))
+        loaded = await self._storage.run(script("load_topics"), (*names, keys.journal), ("", 1, LEVEL))
+        _, _, topics, _, configs, group_configs = loaded
         if needs := await self._storage.call(keys.needs, "GET", keys.needs):
             yield _line({"needs": needs.decode()})
         for name, stored in sorted(parse_hash(topics).items()):

@@ -140,7 +140,7 @@ async def test_a_lost_topic_is_created_again_as_before(topics, valkey):
 
 async def test_a_creation_that_is_sent_twice_succeeds_once(topics, storage):
     sent = ("orders", uuid.uuid4().hex, 1, b"{}", 10)
-    keys = (KEYS.topics, KEYS.versions, KEYS.changes)
+    keys = (KEYS.topics, KEYS.versions, KEYS.changes, KEYS.journal)
     first = await storage.run(script("create_topic"), keys, sent)
     assert await storage.run(script("create_topic"), keys, sent) == first
 
@@ -148,7 +148,7 @@ async def test_a_creation_that_is_sent_twice_succeeds_once(topics, storage):
 async def test_a_change_that_is_sent_twice_writes_again_for_wait(topics, storage, valkey):
     topic = await topics.create("orders", 3)
     stored = await storage.call(KEYS.topics, "HGET", KEYS.topics, "orders")
-    named = (KEYS.topics, KEYS.versions, KEYS.changes)
+    named = (KEYS.topics, KEYS.versions, KEYS.changes, KEYS.journal)
     for name, args in (
         ("create_topic", ("orders", topic.hex, 3, b"{}", 100)),
         ("swap_topic", ("orders", b"before", stored)),
@@ -161,7 +161,7 @@ async def test_a_change_that_is_sent_twice_writes_again_for_wait(topics, storage
 
 async def test_a_deletion_that_is_sent_twice_writes_again_for_wait(topics, storage, valkey):
     topic = await topics.create("orders", 3)
-    named = (KEYS.topics, KEYS.deleted, KEYS.versions, KEYS.changes, KEYS.tier, KEYS.waste)
+    named = (KEYS.topics, KEYS.deleted, KEYS.versions, KEYS.changes, KEYS.journal, KEYS.tier, KEYS.waste)
     sent = ("orders", topic.hex)
     assert int(await storage.run(script("delete_topic"), named, sent)) > 0
     before = int(valkey.info("rdb_changes_since_last_save"))

@@ -1,9 +1,10 @@
 -- collision: returns an existing topic whose name differs only in '.' and '_', or nil.
 --
--- If a name has few such characters, all its spellings are looked up. Otherwise it is compared with every topic.
-local SPELLINGS_MAX = 64
+-- All spellings of the name are looked up, unless it is cheaper to compare it with every topic.
+local SPELLINGS_MAX = 4096 -- `unpack` has a limit
+local TOPICS_PER_SPELLING = 4 -- so many are compared in the time for one spelling
 
-local function spellings(name)
+local function spellings(name, most)
   local found = {''}
   for part in string.gmatch(name, '[^._]*[._]?') do
     local last = string.sub(part, -1)
@@ -11,7 +12,7 @@ local function spellings(name)
       for i = 1, #found do found[i] = found[i] .. part end
     else
       local stem, count = string.sub(part, 1, -2), #found
-      if 2 * count > SPELLINGS_MAX then return nil end
+      if 2 * count > most then return nil end
       for i = 1, count do
         found[count + i] = found[i] .. stem .. '_'
         found[i] = found[i] .. stem .. '.'
@@ -23,7 +24,7 @@ end
 
 local function collision(topics, name)
   if not string.find(name, '[._]') then return nil end
-  local names = spellings(name)
+  local names = spellings(name, math.min(SPELLINGS_MAX, redis.call('HLEN', topics) / TOPICS_PER_SPELLING))
   if names then
     for i, known in ipairs(redis.call('HMGET', topics, unpack(names))) do
       if known and names[i] ~= name then return names[i] end
