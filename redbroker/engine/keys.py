@@ -163,6 +163,7 @@ Cluster: rb:{meta}:…
     lost           string   exists for some seconds while processes with tiered topics find Redis empty
     versions       hash     `topics` and `workers`: the time of the last change, always growing;
                             `listed`: equals `topics` while topics exist, see lua/lib/topics_lost.lua
+                            `workers_history`: the last changes of workers, see lua/lib/publish_workers.lua
     journal        zset     the latest changes of `topics` and of configs, scored by version, see lua/lib/journal.lua
     cluster        string   cluster id
     needs          string   "<level> <version>": who can open the data, see cluster/level.py; missing: every version

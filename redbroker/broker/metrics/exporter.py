@@ -136,7 +136,7 @@ class Exporter:
             masters, rejections = await asyncio.gather(engine.status.masters(), engine.storage.rejections())
             self._up = all(masters.values())
             self._count_restarts(masters)
-            led = led_partitions(engine)
+            led = await engine.workers.led(engine.topics.all().values())
             self._masters = await masters_text(self._broker, masters, report, led, rejections)
             if any(masters.values()):  # otherwise the last known state stays
                 self._state = await read_state(self._broker, led)
@@ -159,19 +159,6 @@ class Exporter:
             self._restarts[address] = found, count + (run_id not in ("", found))
 
 
-def led_partitions(engine: Engine) -> list[tuple[Topic, int]]:
-    """The partitions that this worker leads."""
-    workers = engine.workers
-    if workers.node_id < 0 or not workers.live():
-        return []
-    return [
-        (topic, number)
-        for topic in engine.topics.all().values()
-        for number in range(topic.partitions)
-        if workers.leader(topic.name, number).node_id == workers.node_id
-    ]
-
-
 async def masters_text(
     broker: Broker,
     masters: Mapping[str, MasterStatus | None],
@@ -190,7 +177,7 @@ async def masters_text(
         for at, slot in engine.storage.slots().items()
     ]
     text.gauge("redbroker_redis_replicas_counted", "Replicas that acks=all waits for by default.", counted)
-    owned = [address for address in masters if workers.coordinator(f"redis:{address}").node_id == workers.node_id]
+    owned = [address for address in masters if workers.owns(f"redis:{address}")]
     write_masters(text, masters, owned, rejections)
     if (free := await free_disk_bytes(broker.settings.storage_url)) is not None:
         samples = [(labelled(node=at), free) for at in owned]
@@ -246,7 +233,7 @@ async def read_state(broker: Broker, led: Sequence[tuple[Topic, int]]) -> bytes:
     own = workers.node_id
     if own < 0 or not workers.live():
         return b""
-    groups = [name for name in list(engine.groups.listed.summaries) if workers.coordinator(name).node_id == own]
+    groups = [name for name in list(engine.groups.listed.summaries) if workers.owns(name)]
     ids = list(engine.transactions.maintained)
     excess = {
         "partitions": max(0, len(led) - settings.metrics_partitions_max),

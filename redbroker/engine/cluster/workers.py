@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import anyio
+import anyio.lowlevel
 import orjson
 
 from redbroker.engine.cluster.features import ANNOUNCED, CERTIFICATE, LOSSES, TIER, UNANNOUNCED, Levels
@@ -33,6 +34,7 @@ from redbroker.errors import ErrorCode, KafkaError, known_later
 if TYPE_CHECKING:
     from redbroker.config import Settings
     from redbroker.engine.cluster.durability import Durability
+    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.keys import MetaKeys
     from redbroker.engine.storage import Storage
 
@@ -44,7 +46,8 @@ CLUSTER_ID = "cluster id"
 """Workers register it like a setting that must be the same in all of them."""
 NODES_MAX = 1_000
 """Addresses with a node id. If there are more, those without a live worker lose theirs."""
-CACHED_LEADERS_MAX = 200_000
+KEYS_AT_ONCE = 1_000
+"""For so many partitions or groups the owner is checked before other tasks may run."""
 GONE_S = 5.0
 """How long clients still see a worker that has left. When a broker disappears from the metadata, librdkafka ends its
 thread, and for a second also stops the partitions that have moved to another broker."""
@@ -73,8 +76,8 @@ class Workers:
         self._heartbeat_s = 0.0  # when Redis last replied to a heartbeat
         self._hindered_until_s = 0.0
         self._live = Rendezvous(())
-        self._live_at: dict[str, Rendezvous] = {}  # by listener
-        self._leaders: dict[tuple[str, int, str | None], Worker] = {}
+        self._live_at: dict[str, tuple[Sequence[Worker], Rendezvous]] = {}  # by listener, with all live workers then
+        self._listed: dict[int, Worker] = {}  # what Redis has at `_version`
         self._gone: dict[Worker, float] = {}  # when each worker has left
         self._version = b""
         self._changed = anyio.Event()
@@ -103,15 +106,26 @@ class Workers:
 
     def leader(self, topic: str, partition: int, listener: str | None = None) -> Worker:
         """The worker that clients use for a partition. Raises LEADER_NOT_AVAILABLE without live workers."""
-        worker = self._leaders.get((topic, partition, listener))
-        if worker is None:
-            live = self._at(listener)
-            if not live.workers:
-                raise KafkaError(ErrorCode.LEADER_NOT_AVAILABLE, "There is no live worker.")
-            if len(self._leaders) >= CACHED_LEADERS_MAX:
-                self._leaders.clear()
-            worker = self._leaders[topic, partition, listener] = live.owner(f"{topic}:{partition}")
-        return worker
+        live = self._at(listener)
+        if not live.workers:
+            raise KafkaError(ErrorCode.LEADER_NOT_AVAILABLE, "There is no live worker.")
+        return live.remembered_owner(f"{topic}:{partition}")
+
+    async def led(self, topics: Iterable[Topic]) -> list[tuple[Topic, int]]:
+        """The partitions of these topics that this process leads. Much faster than `leader` for each."""
+        if self._own is None:
+            return []
+        led = []
+        for count, (topic, number) in enumerate(((each, n) for each in [*topics] for n in range(each.partitions)), 1):
+            if self.owns(f"{topic.name}:{number}"):
+                led.append((topic, number))
+            if count % KEYS_AT_ONCE == 0:
+                await anyio.lowlevel.checkpoint()
+        return led
+
+    def owns(self, key: str) -> bool:
+        """Whether this process is the `coordinator` of a key. Much faster than that."""
+        return self._own is not None and self._live.owns(self._own.node_id, key)
 
     def coordinator(self, key: str, listener: str | None = None) -> Worker:
         """The worker for a group or transactional id. Raises COORDINATOR_NOT_AVAILABLE without live workers."""
@@ -149,10 +163,10 @@ class Workers:
         """The live workers for clients of this listener; None means all."""
         if listener is None:
             return self._live
-        live = self._live_at.get(listener)
-        if live is None:
-            found = (worker.at(listener) for worker in self._live.workers)
-            live = self._live_at[listener] = Rendezvous(filter(None, found))
+        source, live = self._live_at.get(listener, (None, None))
+        if live is None or source is not self._live.workers:
+            live = Rendezvous(filter(None, (worker.at(listener) for worker in self._live.workers)), live)
+            self._live_at[listener] = self._live.workers, live
         return live
 
     def certificates(self) -> dict[str, int]:
@@ -331,7 +345,7 @@ class Workers:
 
     async def _send_heartbeat(self, own: Worker) -> bytes:
         keys, address = self._keys, f"{own.host}:{own.port}"
-        status, version, workers = await self._storage.run(
+        status, *listed = await self._storage.run(
             script("worker_heartbeat"),
             (keys.workers, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent),
             (own.node_id, self._instance, self._settings.worker_timeout_ms, self._version, address, NODES_MAX),
@@ -343,7 +357,7 @@ class Workers:
                 "Another worker has replaced this one at %s:%d (node %d), and clients use the other one. Stop one of"
                 " them, or give each its own --advertise address.", own.host, own.port, own.node_id,
             )  # fmt: skip
-        self._update(version, workers)
+        self._update(*listed)
         return bytes(status)
 
     def _forget_gone(self) -> None:
@@ -355,34 +369,38 @@ class Workers:
 
     async def _read(self) -> None:
         keys = self._keys
-        version, workers = await self._storage.run(
+        listed = await self._storage.run(
             script("live_workers"),
             (keys.workers, keys.beats, keys.versions),
             (self._version, self._settings.worker_timeout_ms),
         )
-        self._update(version, workers)
+        self._update(*listed)
 
-    def _update(self, version: bytes, workers: Sequence[Any]) -> None:
+    def _update(self, version: bytes, workers: Sequence[bytes], changed: Sequence[bytes] = ()) -> None:
+        """Use the reply of list_workers.lua."""
         if version == self._version:
             return
         self._version = bytes(version)
-        found = {worker.node_id: worker for worker in _readable(workers)}
+        if not changed:
+            self._listed.clear()
+        for node_id in changed:
+            self._listed.pop(int(node_id), None)
+        self._listed.update((worker.node_id, worker) for worker in _readable(workers))
+        found = dict(self._listed)
         if self._own is not None and not self._replaced:
             found[self._own.node_id] = self._own  # this worker is alive, even if another one has removed it
         if tuple(sorted(found.values())) != self._live.workers:
             self._set_live(found.values())
 
     def _set_live(self, workers: Iterable[Worker]) -> None:
-        before, self._live = self._live, Rendezvous(workers)
+        before, self._live = self._live, Rendezvous(workers, self._live)
         self._forget_gone()
-        gone = set(before.workers) - set(self._live.workers)
+        live = {worker.node_id: worker for worker in self._live.workers}
+        gone = [worker for worker in before.workers if live.get(worker.node_id) != worker]
         self._gone |= dict.fromkeys(gone, anyio.current_time())
-        for worker in self._live.workers:
-            self._gone.pop(worker, None)
+        self._gone = {worker: since for worker, since in self._gone.items() if live.get(worker.node_id) != worker}
         if self._own and (gone or (not before.workers and set(self._live.workers) - {self._own})):
             self._on_gone()  # one may have left before this worker joined
-        self._live_at.clear()
-        self._leaders.clear()
 
 
 def _readable(workers: Iterable[bytes]) -> Iterator[Worker]:

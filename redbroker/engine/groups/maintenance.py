@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import orjson
 
 from redbroker.background import Tasks
+from redbroker.engine.cluster.workers import KEYS_AT_ONCE
 from redbroker.engine.groups.group_list import summary
 from redbroker.engine.groups.group_types import GROUP_TYPES, is_subscribed
 from redbroker.engine.groups.offsets import NO_COMMIT, partition_of
@@ -213,7 +214,12 @@ class Maintenance:
             self._refresh_s = now_s + REFRESH_S * random.uniform(0.8, 1.2)
             listed = self._groups.listed.summaries
             self._schedules = {name: each for name, each in self._schedules.items() if name in listed}
-        await self._check_all([name for name in self._groups.listed.summaries if self._is_due(name, now_s)])
+        due: list[str] = []
+        for number, some in enumerate(portions([*self._groups.listed.summaries], KEYS_AT_ONCE)):
+            if number:
+                await asyncio.sleep(0)
+            due += (name for name in some if self._is_due(name, now_s))
+        await self._check_all(due)
 
     async def _check_all(self, names: Sequence[str], *, for_request: bool = False) -> None:
         for some in portions(names, AT_ONCE):
@@ -239,7 +245,7 @@ class Maintenance:
             schedule.workers, schedule.coordinated = None, self._groups.is_cached(name)
         elif schedule.workers is not live:
             schedule.workers = live
-            coordinated = self._workers.coordinator(name).node_id == self._workers.node_id
+            coordinated = self._workers.owns(name)
             if coordinated and not schedule.coordinated:
                 schedule.sessions_valid, schedule.next_s = False, 0.0
             schedule.coordinated = coordinated

@@ -16,7 +16,7 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.engine.janitor.compaction import Compaction, parse_horizons
@@ -28,6 +28,7 @@ from redbroker.errors import KafkaError
 if TYPE_CHECKING:
     from redbroker.config import Settings
     from redbroker.engine.cluster.pressure import Pressure
+    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.cluster.topics import Topics
     from redbroker.engine.cluster.workers import Workers
     from redbroker.engine.log.partition import Partition
@@ -115,29 +116,27 @@ class Janitor:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(at_once.wait(), min(left_s, self._settings.metadata_refresh_ms / 1000))
 
-    def own_partitions(self) -> Iterator[Partition]:
-        """The partitions that this process must clean."""
-        own_id, workers = self._workers.node_id, bool(self._workers.live())
-        for topic in list(self._topics.all().values()):
-            for number in range(topic.partitions):
-                if not workers or self._workers.leader(topic.name, number).node_id == own_id:
-                    yield self._partitions.get(topic, number)
+    async def own_partitions(self, wanted: Callable[[Topic], bool] = lambda _: True) -> list[Partition]:
+        """The partitions of the wanted topics that this process must clean."""
+        topics = [topic for topic in self._topics.all().values() if wanted(topic)]
+        if not self._workers.live():
+            return [self._partitions.get(topic, number) for topic in topics for number in range(topic.partitions)]
+        led = await self._workers.led(topics)
+        current = ((self._topics.by_id(topic.id), number) for topic, number in led)  # it may have changed meanwhile
+        return [self._partitions.get(topic, number) for topic, number in current if topic and wanted(topic)]
 
     async def trim(self) -> None:
         """Run retention once, by age and by size."""
-        await self.retention.run(list(self.own_partitions()))
+        await self.retention.run(await self.own_partitions())
 
     async def trim_by_size(self) -> None:
         """Run retention once for the partitions with a `retention.bytes`."""
-        limited = [each for each in self.own_partitions() if each.topic.retention_bytes >= 0]
-        await self.retention.run(limited, by_age=False)
+        await self.retention.run(await self.own_partitions(lambda topic: topic.retention_bytes >= 0), by_age=False)
 
     async def compact(self) -> None:
         """Compact the partitions that need it, the dirtiest first."""
         due: list[tuple[float, Partition]] = []
-        for partition in list(self.own_partitions()):
-            if not partition.topic.compacted:
-                continue
+        for partition in await self.own_partitions(lambda topic: topic.compacted):
             try:
                 ratio = await self.dirty_ratio(partition)
             except KafkaError as error:

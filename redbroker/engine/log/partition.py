@@ -8,7 +8,7 @@ the current epoch. If that has changed, the table is loaded again and the read i
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.engine.keys import PartitionKeys
@@ -18,6 +18,9 @@ from redbroker.types import TopicPartition
 if TYPE_CHECKING:
     from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.recent import Recent
+
+    OwnPartitions = Callable[[Callable[[Topic], bool]], Awaitable[list["Partition"]]]
+    """Returns the partitions that this process leads, of the topics that a function selects."""
 
 PARTITIONS_CACHED_MAX = 200_000
 SIZES_VALID_S = 1.0

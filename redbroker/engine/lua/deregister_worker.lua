@@ -5,7 +5,7 @@
 -- KEYS     workers beats versions changes missing absent
 -- ARGV     node_id instance address
 -- RETURNS  removed
--- USES     clock publish_change
+-- USES     clock publish_workers
 
 redis.call('HDEL', missing, address)
 local registered = redis.call('HGET', workers, node_id)
@@ -13,5 +13,5 @@ if not registered or cjson.decode(registered).instance ~= instance then return 0
 redis.call('HDEL', workers, node_id)
 redis.call('ZREM', beats, node_id)
 redis.call('HSET', absent, address, string.format('%.0f', clock()))
-publish_change(versions, changes, 'workers')
+publish_workers(versions, changes, {node_id})
 return 1

@@ -5,10 +5,10 @@
 --
 -- KEYS     workers beats versions
 -- ARGV     known timeout_ms:int
--- RETURNS  version workers
+-- RETURNS  version workers changed
 -- USES     clock list_workers
 
 local newest = redis.call('ZREVRANGE', beats, 0, 0, 'WITHSCORES')[2]
-if newest and clock() - tonumber(newest) > timeout_ms then return {'silent', {}} end
-local version, list = list_workers(workers, versions, known)
-return {version, list}
+if newest and clock() - tonumber(newest) > timeout_ms then return {'silent', {}, {}} end
+local version, list, changed = list_workers(workers, versions, known)
+return {version, list, changed}

@@ -14,7 +14,7 @@
 -- KEYS     workers nodes beats versions changes missing absent
 -- ARGV     host port:int rack instance nodes_max:int listeners settings features
 -- RETURNS  node_id replaced
--- USES     clock publish_change allow_when_full replaces
+-- USES     clock publish_workers allow_when_full replaces
 
 allow_when_full(workers)
 local address = host .. ':' .. port
@@ -67,5 +67,5 @@ if listeners ~= '[]' then worker.listeners = cjson.decode(listeners) end
 if settings ~= '{}' then worker.settings = cjson.decode(settings) end
 redis.call('HSET', workers, id, cjson.encode(worker))
 redis.call('ZADD', beats, now, id)
-publish_change(versions, changes, 'workers')
+publish_workers(versions, changes, {id})
 return {id, replaced}

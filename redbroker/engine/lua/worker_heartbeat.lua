@@ -11,17 +11,28 @@
 --
 -- KEYS     workers beats versions changes missing absent
 -- ARGV     node_id instance timeout_ms:int known address nodes_max:int
--- RETURNS  status version workers
--- USES     clock publish_change list_workers allow_when_full replaces
+-- RETURNS  status version workers changed
+-- USES     clock publish_workers list_workers allow_when_full replaces
 
 local function address_of(worker) return string.format('%s:%.0f', worker.host, worker.port) end
 
-local function is_replaced(seen_ms)
-  local mistaken -- has taken the place of an earlier one, because this one had not timed out yet
+local started -- the workers that have started after the first dead one was last seen; read once for all dead ones
+local function started_after(seen_ms)
+  if started then return started end
+  started = {}
   for _, stored in ipairs(redis.call('HVALS', workers)) do
     local is_known, other = pcall(cjson.decode, stored) -- an unknown form must not stop all heartbeats
-    local is_later = is_known and type(other) == 'table' and (tonumber(other.started_ms) or 0) > seen_ms
-    local entry = is_later and redis.call('HGET', absent, address_of(other))
+    if is_known and type(other) == 'table' and (tonumber(other.started_ms) or 0) > seen_ms then
+      started[#started + 1] = other
+    end
+  end
+  return started
+end
+
+local function is_replaced(seen_ms)
+  local mistaken -- has taken the place of an earlier one, because this one had not timed out yet
+  for _, other in ipairs(started_after(seen_ms)) do
+    local entry = tonumber(other.started_ms) > seen_ms and redis.call('HGET', absent, address_of(other))
     if replaces(entry, seen_ms) then return redis.call('HDEL', absent, address_of(other)) end
     local earlier_ms, earlier = string.match(entry or '', '^(%d+) (.+)$')
     if earlier and tonumber(earlier_ms) < seen_ms then
@@ -71,6 +82,6 @@ for _, id in ipairs(dead) do
   redis.call('HDEL', workers, id)
   redis.call('ZREM', beats, id)
 end
-if #dead > 0 then publish_change(versions, changes, 'workers') end
-local version, list = list_workers(workers, versions, known)
-return {status, version, list}
+if #dead > 0 then publish_workers(versions, changes, dead) end
+local version, list, changed = list_workers(workers, versions, known)
+return {status, version, list, changed}

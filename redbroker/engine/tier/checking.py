@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from redbroker.config import Settings
     from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.cluster.topics import Topics
-    from redbroker.engine.log.partition import Partition
+    from redbroker.engine.log.partition import OwnPartitions, Partition
     from redbroker.engine.storage import Storage
     from redbroker.engine.tier.bucket import Bucket
     from redbroker.engine.tier.stats import TierStats
@@ -132,10 +132,10 @@ class Checking:
         checked.problems.sort(key=Problem.order)
         return checked
 
-    async def watch(self, own_partitions: Callable[[], Iterable[Partition]], stats: TierStats) -> None:
+    async def watch(self, own_partitions: OwnPartitions, stats: TierStats) -> None:
         """Check one partition after the other, each about once a day. Log what is lost. Never returns."""
         while True:
-            tiered = [each for each in own_partitions() if each.topic.tiered]
+            tiered = await own_partitions(lambda topic: topic.tiered)
             await asyncio.sleep(min(max(DAY_S / max(1, len(tiered)), PAUSE_S_MIN), PAUSE_S_MAX))
             if tiered:
                 await self.watch_one(random.choice(tiered), stats)

@@ -29,7 +29,7 @@ from redbroker.types import portions
 if TYPE_CHECKING:
     from redbroker.engine.cluster.durability import Durability
     from redbroker.engine.keys import MetaKeys
-    from redbroker.engine.log.partition import Partition
+    from redbroker.engine.log.partition import OwnPartitions, Partition
     from redbroker.engine.storage import Storage
     from redbroker.engine.tier.bucket import Bucket
     from redbroker.engine.tier.stats import TierStats
@@ -60,11 +60,11 @@ class Cleaning:
         self._storage, self._keys, self._durability, self._may_write = storage, keys, durability, may_write
         self._bucket, self._cluster_id, self._stats, self._now_s = bucket, cluster_id, stats, now_s
 
-    async def run(self, own_partitions: Callable[[], Iterable[Partition]], is_controller: Callable[[], bool]) -> None:
+    async def run(self, own_partitions: OwnPartitions, is_controller: Callable[[], bool]) -> None:
         """Delete what is due, about once a minute. Never returns. One worker, the controller, deletes topics."""
         while True:
             rarely = random.random() < UNTIERED_SHARE
-            partitions = [each for each in own_partitions() if each.topic.tiered or rarely]
+            partitions = await own_partitions((lambda _: True) if rarely else (lambda topic: topic.tiered))
             await self._attempt(self.clean_all(partitions))
             if is_controller():
                 await self._attempt(self.clean_topics())

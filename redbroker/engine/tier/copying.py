@@ -39,7 +39,7 @@ from redbroker.wire.records import crc32c
 if TYPE_CHECKING:
     from redbroker.config import Settings
     from redbroker.engine.cluster.pressure import Pressure
-    from redbroker.engine.log.partition import Partition
+    from redbroker.engine.log.partition import OwnPartitions, Partition
     from redbroker.engine.log.partitions import Partitions
     from redbroker.engine.storage import Storage
     from redbroker.engine.tier.bucket import Bucket
@@ -93,10 +93,10 @@ class Copying:
         self._failures: dict[Partition, tuple[int, float]] = {}  # how many, and when to try again
         self._buffers: list[bytearray] = []  # of finished objects, for the next ones
 
-    async def run(self, own_partitions: Callable[[], Iterable[Partition]]) -> None:
+    async def run(self, own_partitions: OwnPartitions) -> None:
         """Check the partitions that this process leads, again and again. Never returns."""
         while True:
-            due = [each for each in own_partitions() if each.topic.tiered and each.topic.copying]
+            due = await own_partitions(lambda topic: topic.tiered and topic.copying)
             next_check_s = time.monotonic() + max(CHECK_S, len(due) / CHECKS_PER_S) * random.uniform(0.8, 1.2)
             await self.copy_all(due, next_check_s)
             if self._pressure.filling.is_set():

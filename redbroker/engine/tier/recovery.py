@@ -183,7 +183,7 @@ class Recovery:
     async def _check_workers(self) -> None:
         keys = self._keys
         current = await self._storage.call(keys.cluster, "GET", keys.cluster)
-        _, workers = await self._storage.run(
+        _, workers, _ = await self._storage.run(
             script("live_workers"), (keys.workers, keys.beats, keys.versions), ("", self._settings.worker_timeout_ms)
         )
         # Workers that were started before the loss still have the old id. A command can have stored a new one.

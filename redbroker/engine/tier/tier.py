@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from redbroker.engine.cluster.topics import Topics
     from redbroker.engine.cluster.workers import Workers
     from redbroker.engine.keys import MetaKeys
-    from redbroker.engine.log.partition import Partition
+    from redbroker.engine.log.partition import OwnPartitions, Partition
     from redbroker.engine.log.partitions import Partitions
     from redbroker.engine.storage import Storage
 
@@ -50,7 +50,7 @@ class WorkerTier:
     def __init__(
         self, storage: Storage, keys: MetaKeys, settings: Settings, cluster_id: str, partitions: Partitions,
         topics: Topics, workers: Workers, durability: Durability, pressure: Pressure, announcements: Announcements,
-        own_partitions: Callable[[], Iterable[Partition]], trim: Callable[[Iterable[Partition]], Awaitable[None]],
+        own_partitions: OwnPartitions, trim: Callable[[Iterable[Partition]], Awaitable[None]],
     ) -> None:  # fmt: skip
         self._storage, self._keys, self._settings, self._cluster_id = storage, keys, settings, cluster_id
         self._partitions, self._topics, self._workers, self._pressure = partitions, topics, workers, pressure

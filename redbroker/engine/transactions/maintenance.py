@@ -119,7 +119,7 @@ class Maintenance:
     def _is_coordinated(self, name: str, live: Sequence[Worker]) -> bool:
         if live is self._live and name in self._listed:
             return name in self._next_s
-        return self._workers.coordinator(name).node_id == self._workers.node_id
+        return self._workers.owns(name)
 
     # --- one transactional id --------------------------------------------------------------------------------------
 

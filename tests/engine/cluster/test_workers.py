@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
+from types import SimpleNamespace
 from typing import Any
 
 import anyio
@@ -480,3 +482,73 @@ async def test_a_worker_of_a_later_version_can_register_more(storage, valkey):
     valkey.command("HINCRBY", KEYS.versions, "workers", 1)
     await one.refresh()
     assert one.live() == (Worker(0, "127.0.0.1", 9092),)
+
+
+# --- many workers ---------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def unpacked(monkeypatch):
+    """The workers that were read from Redis."""
+    found, unpack = [], module._unpack
+    monkeypatch.setattr(module, "_unpack", lambda stored: found.append(stored) or unpack(stored))
+    return found
+
+
+async def test_only_the_workers_that_have_changed_are_read(storage, valkey, unpacked):
+    others, app = [workers(storage) for _ in range(10)], workers(storage)
+    for port, each in enumerate(others):
+        await each.register("127.0.0.1", port)
+    for reader in (app, others[0]):
+        await reader.refresh()
+    await others[1].deregister()
+    await others[2].register("127.0.0.1", 2, "another rack")
+    for node_id in (3, 4):
+        age(valkey, node_id, 2 * TIMEOUT_MS)
+    await workers(storage).register("127.0.0.1", 10)
+    for reader in (app, others[0]):
+        unpacked.clear()
+        await reader.refresh()
+        assert [worker.node_id for worker in reader.live()] == [0, 2, 5, 6, 7, 8, 9, 10]
+        assert reader.live()[1].rack == "another rack"
+        assert len(unpacked) == 2
+
+
+@pytest.mark.parametrize("then_a_newer_one", [False, True])
+async def test_the_change_of_an_older_worker_is_not_missed(storage, valkey, then_a_newer_one):
+    app = workers(storage)
+    for port in range(2):
+        await workers(storage).register("127.0.0.1", port)
+    await app.refresh()
+    await workers(storage).register("127.0.0.1", 2)
+    valkey.command("HDEL", KEYS.workers, 0)
+    valkey.command("HINCRBY", KEYS.versions, "workers", 1)  # without the history
+    if then_a_newer_one:
+        await workers(storage).register("127.0.0.1", 1)
+    await app.refresh()
+    assert [worker.node_id for worker in app.live()] == [1, 2]
+
+
+async def test_a_process_that_is_behind_the_history_reads_all_workers(storage, valkey):
+    app, first, second = (workers(storage) for _ in range(3))
+    await first.register("127.0.0.1", 1)
+    await app.refresh()
+    await first.deregister()
+    for _ in range(300):
+        await second.register("127.0.0.1", 2)
+    assert valkey.command("HSTRLEN", KEYS.versions, "workers_history") <= 4_000
+    await app.refresh()
+    assert app.live() == (Worker(1, "127.0.0.1", 2),)
+
+
+async def test_other_tasks_run_while_a_worker_finds_its_partitions(storage, monkeypatch):
+    monkeypatch.setattr(module, "KEYS_AT_ONCE", 10)
+    first, second, turns = workers(storage), workers(storage), []
+    await second.register("127.0.0.1", 2)
+    await first.register("127.0.0.1", 1)
+    topic = SimpleNamespace(name="t", partitions=100)
+    finding = asyncio.create_task(first.led([topic]))
+    while not finding.done():
+        turns.append(await asyncio.sleep(0))
+    assert len(turns) >= 10
+    assert finding.result() == [(topic, n) for n in range(100) if first.leader("t", n).node_id == first.node_id]

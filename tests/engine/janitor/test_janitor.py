@@ -58,19 +58,19 @@ async def test_workers_share_the_partitions_and_take_over_from_each_other(valkey
     settings = Settings(storage_url=valkey.url, num_partitions=16)
     async with Engine.open(settings) as one, Engine.open(settings) as two, Engine.open(settings) as client:
         await one.topics.create("t")
-        assert len(list(one.janitor.own_partitions())) == 16, "without workers, each process cleans all partitions"
+        assert len(await one.janitor.own_partitions()) == 16, "without workers, each process cleans all partitions"
         await one.workers.register("127.0.0.1", 1)
         await two.workers.register("127.0.0.1", 2)
         for engine in (one, two, client):
             await engine.topics.reload()
             await engine.workers.refresh()
-        shares = [{str(each.name) for each in engine.janitor.own_partitions()} for engine in (one, two)]
+        shares = [{str(each.name) for each in await engine.janitor.own_partitions()} for engine in (one, two)]
         assert len(shares[0] | shares[1]) == 16
         assert not shares[0] & shares[1]
-        assert not list(client.janitor.own_partitions())
+        assert not await client.janitor.own_partitions()
         await two.workers.deregister()
         await one.workers.refresh()
-        assert len(list(one.janitor.own_partitions())) == 16
+        assert len(await one.janitor.own_partitions()) == 16
 
 
 async def test_a_compaction_is_due_by_dirty_ratio_or_age_but_not_for_the_last_batch_alone(valkey: Any) -> None:
@@ -88,10 +88,10 @@ async def test_a_compaction_is_due_by_dirty_ratio_or_age_but_not_for_the_last_ba
         await put(engine, topic, 5)
         assert await engine.janitor.dirty_ratio(partition) is None, "only a third is dirty"
         await engine.topics.configure("t", {"min.cleanable.dirty.ratio": "0.1"})
-        list(engine.janitor.own_partitions())
+        await engine.janitor.own_partitions()
         assert await engine.janitor.dirty_ratio(partition) is not None
         await engine.topics.configure("t", {"min.cleanable.dirty.ratio": "1", "max.compaction.lag.ms": "1"})
-        list(engine.janitor.own_partitions())
+        await engine.janitor.own_partitions()
         assert await engine.janitor.dirty_ratio(partition) is not None, "older than max.compaction.lag.ms"
 
 
