@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from bench.growth.rows import ROWS
+
 #: The contenders that are RedBroker workers.
 REDBROKER = ("valkey", "redis", "dev")
 
@@ -395,5 +397,9 @@ MEASURES: dict[str, Measure] = {
         Measure("command_login", "the same through the Kafka port, with TLS and SCRAM", "ms", at_most=400),
         Measure("idle_memory", "idle broker process, resident", "MB", 1, at_most=80),
         Measure("idle_memory_all", "idle broker and storage, resident", "MB", 1, kafka_at_most=0.15),
+        *(
+            Measure(name, f"{thing.title}: {row.title}", "×", 2, at_most=row.limit)
+            for name, (thing, row) in ROWS.items()
+        ),
     )
 }

@@ -7,9 +7,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench.contenders import BASELINE
+from bench.growth.rows import ROWS
 from bench.kafka import KAFKA
 from bench.measures import MEASURES, Measure
-from bench.report import RESULTS, number
+from bench.report import RESULTS, growth_rows, growth_table, number
 
 DOCS = Path(__file__).parent.parent / "docs" / "benchmarks.md"
 BEGIN, END = "<!-- results: begin -->", "<!-- results: end -->"
@@ -60,6 +61,10 @@ OTHERS = {
 }
 LIBRARIES = {BASELINE: "aiokafka", "quix": "Quix Streams", "celery": "Celery"}
 """What the contenders are for the SDK, streams and queues."""
+GROWTH = """\
+What does an operation cost if there is ten times as much of something? The table has the factor by which the CPU time
+of the client, the worker and Valkey grows. It should be 1 if the work is the same, and 10 if the work is tenfold.
+A row over its limit has a ✗, and the run fails."""
 
 Run = dict[str, Any]
 
@@ -78,11 +83,13 @@ def write(path: Path = DOCS) -> None:
 
 
 def markdown() -> str:
-    """Both tables, and the machines of their runs."""
+    """The tables, and the machines of their runs."""
     runs = sorted((json.loads(path.read_text()) for path in RESULTS.glob("*.json")), key=lambda run: str(run["date"]))
     kafka = {name: newest(runs, name, KAFKA, "dev") for name in BESIDE_KAFKA}
     others = {name: newest(runs, name, "valkey") for name in OTHERS}
-    used = {run["date"]: run for run, _ in [*kafka.values(), *others.values()]}
+    growth = {name: Newest(run, found) for run in runs for name, found in growth_rows(run["measures"]).items()}
+    rows = [*kafka.items(), *others.items(), *growth.items()]
+    used = {found.run["date"]: found.run for _, found in rows}
     return "\n".join(
         [
             "| measure | Apache Kafka | RedBroker | better by | less CPU by |",
@@ -95,13 +102,19 @@ def markdown() -> str:
             "|---|--:|--:|--:|",
             *(beside_others(name, found) for name, found in others.items()),
             "",
+            *growth_section({name: growth[name].contenders for name in ROWS if name in growth}),
             "## Machines",
             "",
             "| measured | rows | machine |",
             "|---|---|---|",
-            *(machine(run, [*kafka.items(), *others.items()]) for _, run in sorted(used.items(), reverse=True)),
+            *(machine(run, rows) for _, run in sorted(used.items(), reverse=True)),
         ]
     )
+
+
+def growth_section(results: dict[str, Any]) -> list[str]:
+    """The lines about growth; none without results."""
+    return ["## Growth", "", GROWTH, "", growth_table(results), ""] if results else []
 
 
 def newest(runs: list[Run], name: str, *contenders: str) -> Newest:
@@ -150,7 +163,7 @@ def times(ratio: float) -> str:
 
 def machine(run: Run, rows: list[tuple[str, Newest]]) -> str:
     """A row: the date, the measures, the machine and the versions of a run."""
-    groups = {(BESIDE_KAFKA | OTHERS)[name].partition(":")[0] for name, found in rows if found.run is run}
+    groups = {(BESIDE_KAFKA | OTHERS).get(name, "growth").partition(":")[0] for name, found in rows if found.run is run}
     text = "beside Kafka" if groups & set(BESIDE_KAFKA.values()) else ", ".join(sorted(groups))
     about, rounds = run["machine"], run["rounds"]
     versions = ", ".join(sorted({*about["servers"].values()} | {f"Python {about['python']}"}))

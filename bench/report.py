@@ -7,8 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from rich.console import Console
+from rich.markdown import Markdown
 from rich.table import Table
 
+from bench.growth.rows import ROWS, TIMES
 from bench.measures import MEASURES
 
 RESULTS = Path(__file__).with_name("results")
@@ -37,6 +39,8 @@ def print_table(run: dict[str, Any], console: Console) -> None:
     ):
         table.add_column(heading, justify="right")
     for name, measure in run["measures"].items():
+        if name in ROWS:
+            continue
         digits = MEASURES[name].digits
         for row, (contender, found) in enumerate(measure["contenders"].items()):
             passes = found["passes"]
@@ -54,7 +58,10 @@ def print_table(run: dict[str, Any], console: Console) -> None:
                 style={True: "green", False: "red", None: ""}[passes],
                 end_section=row == len(measure["contenders"]) - 1,
             )
-    console.print(table)
+    if table.row_count:
+        console.print(table)
+    if growth := growth_rows(run["measures"]):
+        console.print(Markdown(growth_table(growth)))
     if run["others_cpu_share"] > QUIET:
         console.print(
             f"Other processes or virtual machines used {run['others_cpu_share']:.0%} of all cores, so the results are"
@@ -64,6 +71,28 @@ def print_table(run: dict[str, Any], console: Console) -> None:
     for failure in run["failures"]:
         text = f"failed: {failure['workload']} on {failure['contender']}: {failure['reason'].splitlines()[-1]}"
         console.print(text, style="red", markup=False, highlight=False)
+
+
+def growth_rows(measures: dict[str, Any]) -> dict[str, Any]:
+    """The results of the rows of growth that these measures have."""
+    return {name: measures[name]["contenders"]["valkey"] for name in ROWS if name in measures}
+
+
+def growth_table(results: dict[str, Any]) -> str:
+    """The table of growth in Markdown. A row over its limit is marked."""
+    lines = [
+        "| size 1 → size 10 | operation | CPU time at size 1 | grows by | limit | why it must grow |",
+        "|---|---|--:|--:|--:|---|",
+    ]
+    before = None
+    for name, found in results.items():
+        thing, row = ROWS[name]
+        sizes = "" if thing is before else f"{thing.size:,} → {TIMES * thing.size:,} {thing.title}"
+        factor = f"{found['median']:.1f}" if found["passes"] else f"**{found['median']:.1f} {MARKS[False]}**"
+        cost = f"{found['cpu_us_per_record']['size 1'] / 1000:.2f} ms"
+        lines.append(f"| {' | '.join([sizes, row.title, cost, factor, f'{row.limit:g}', row.why])} |")
+        before = thing
+    return "\n".join(lines)
 
 
 def save(run: dict[str, Any], path: Path) -> None:

@@ -14,10 +14,11 @@ from typing import Any
 
 from bench.clients import PARTITIONS
 from bench.contenders import BASELINE, Contender
-from bench.growth import GROWTH
+from bench.growth.running import GROWTH
 from bench.handlers import HANDLERS
 from bench.kafka import KAFKA
 from bench.libraries import application_of
+from bench.many import MANY
 from bench.queues import QUEUES
 from bench.runs import Sample, Samples, Sizes, Workload, run_client
 from bench.schemas import AVRO
@@ -510,7 +511,7 @@ WORKLOADS = (
     Workload(
         transactions_many_partitions, ("many_partitions_p50", "many_partitions_p99"), (KAFKA, "valkey", "cluster")
     ),
-    *GROWTH,
+    *MANY,
     Workload(sdk_produce, ("sdk_produce_100", "sdk_produce_1k"), (BASELINE, *STORAGES)),
     Workload(
         sdk_consume,
@@ -552,4 +553,5 @@ WORKLOADS = (
     Workload(streams_processes, ("streams_processes",), ("valkey",), once=True),
     Workload(streams_takeover, ("streams_takeover",), ("valkey",), once=True),
     Workload(streams_latency, ("streams_p50", "streams_p99"), ("valkey",), once=True),
+    *GROWTH,
 )  # fmt: skip

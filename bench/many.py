@@ -1,4 +1,4 @@
-"""The workloads that show how the cost grows: with partitions, consumers of one topic, and connections."""
+"""The workloads with many partitions, many consumers of one topic, and many connections."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def connections(contender: Contender, sizes: Sizes) -> Samples:
     return {"connections": Sample(found["connections_per_s"], cpu)}
 
 
-GROWTH = (
+MANY = (
     Workload(
         partitions,
         (
