@@ -58,11 +58,13 @@ class Request:
     """One decoded request. If `error` is set, it is the response, and the handler is not called.
 
     If `closes` is True after `respond`, the connection ends after this response. The response to a `large` request is
-    encoded in a thread, because this may take a second.
+    encoded in a thread, because this may take a second. `opened` is the session of a Fetch request that has begun the
+    short way (`repeated/fetch.py`).
     """
 
     __slots__ = (
-        "api", "body", "client_id", "closes", "codec", "correlation_id", "error", "large", "throttle_ms", "version",
+        "api", "body", "client_id", "closes", "codec", "correlation_id", "error", "large", "opened", "throttle_ms",
+        "version",
     )  # fmt: skip
 
     def __init__(
@@ -75,6 +77,7 @@ class Request:
         self.client_id = client_id
         self.body = body
         self.error: KafkaError | None = None
+        self.opened: Any = None
         self.closes = self.large = False
         self.throttle_ms = 0  # the worker stops reading from the client for this time after the response
 
@@ -128,6 +131,7 @@ async def respond(
     ctx = RequestContext(
         broker, api.name, request.version, request.client_id, session, connection or ConnectionState(), login
     )
+    ctx.opened = request.opened
     CREATOR.set((session.holder, session.holder in broker.settings.super_users))
     try:
         if request.error is not None:

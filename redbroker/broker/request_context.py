@@ -31,7 +31,7 @@ from redbroker.timeouts import timeout
 
 if TYPE_CHECKING:
     from redbroker.broker.logins.client_certificates import ClientCertificates
-    from redbroker.broker.state.fetch_sessions import FetchSessions
+    from redbroker.broker.state.fetch_sessions import FetchContext, FetchSessions
     from redbroker.config import Settings
     from redbroker.engine import Engine
     from redbroker.engine.cluster.security import Fields
@@ -128,7 +128,8 @@ class RequestContext:
     """The context of one request.
 
     `version` is that of the `api`. `session` is the client's when the request began. `connection` is what its
-    connection keeps between requests. `login` is None if its listener requires no login.
+    connection keeps between requests. `login` is None if its listener requires no login. `opened` is the
+    fetch session, if the request has already advanced it.
 
     The metrics count a request under `error_code`. If it is None, dispatch looks for the first error in the response.
     If it returns a throttle time, it also sets `throttle_ms`: the worker then stops reading from the client (KIP-219).
@@ -137,7 +138,7 @@ class RequestContext:
 
     __slots__ = (
         "_acls", "_explained", "_required", "api", "broker", "client_id", "closes", "connection", "engine",
-        "error_code", "login", "session", "settings", "throttle_ms", "version",
+        "error_code", "login", "opened", "session", "settings", "throttle_ms", "version",
     )  # fmt: skip
 
     def __init__(
@@ -153,6 +154,7 @@ class RequestContext:
         self.session = session
         self.login = login
         self.connection = connection
+        self.opened: FetchContext | None = None
         self.error_code: int | None = None
         self.throttle_ms = 0
         self.closes = False

@@ -168,6 +168,11 @@ class Announcements:
         known = self._channels.get(channel)
         return 0 if known is None else known.confirmed
 
+    def unchanged(self, channel: bytes, end: int, subscription: int) -> bool:
+        """Whether this `subscription` is still active, and has announced no greater log end offset."""
+        known = self._channels.get(channel)
+        return known is not None and 0 < subscription == known.confirmed and known.end <= end
+
     async def listen(self, channel: bytes, callback: Callable[[bytes], None]) -> None:
         """Call `callback` with every message of `channel` until this is closed; b"" means that some may be missing."""
         self._channel(channel).listeners.append(callback)

@@ -8,7 +8,7 @@
 * `max_bytes` limits all partitions together. Only the first partition with records may exceed it, by one batch. A
   batch above `partition_max_bytes` is returned alone.
 * If the client exceeds its quota, the response has a throttle time, and no partitions, as in Kafka.
-* `broker/fetch_sessions.py` contains sessions (v7+, KIP-227). If a session is invalid, the response is only an error.
+* `state/fetch_sessions.py` contains sessions (v7+, KIP-227). If a session is invalid, the response is only an error.
 * v13 replaces topic names by ids. An unknown topic is UNKNOWN_TOPIC_ID, before v13 UNKNOWN_TOPIC_OR_PARTITION.
 * A wrong `current_leader_epoch` (v9+) is FENCED_LEADER_EPOCH or UNKNOWN_LEADER_EPOCH. With the first, the response
   contains the current leader (v12+) and its address (v16+, KIP-951).
@@ -36,7 +36,7 @@ from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import Broker, Draining, RequestContext
 from redbroker.broker.requests.topic_lookup import find_topics, outdated
-from redbroker.broker.state.fetch_sessions import WantedPartition
+from redbroker.broker.state.fetch_sessions import FetchContext, Results, WantedPartition
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.errors import ErrorCode, KafkaError
@@ -122,7 +122,6 @@ Leader = API.response.struct("responses.partitions.current_leader")
 Node = API.response.struct("node_endpoints")
 
 SESSIONS_SINCE = 7
-EPOCHS_SINCE = 9
 IDS_SINCE = 13
 READ_COMMITTED = 1
 READ_TOPIC = Right.READ_TOPIC  # in Python 3.11, the attribute of an enum is slow
@@ -149,7 +148,7 @@ Reading = tuple[WantedPartition, Topic, Read]
 
 @API
 async def fetch(request: Any, ctx: RequestContext) -> Any:
-    session = ctx.broker.fetch_sessions.open(request, ctx.version, ctx.session.principal)
+    session = ctx.opened or ctx.broker.fetch_sessions.open(request, ctx.version, ctx.session.principal)
     if session.error:
         ctx.error_code = session.error
         return Response(error_code=session.error)
@@ -168,11 +167,7 @@ async def fetch(request: Any, ctx: RequestContext) -> Any:
             error_code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if isinstance(topic, Topic) else topic
             results[wanted] = rejected(wanted, KafkaError(error_code), request)
             continue
-        read = Read(
-            topic, wanted.partition, wanted.fetch_offset, max(1, wanted.max_bytes), wanted.current_leader_epoch,
-            committed, recent=True,
-        )  # fmt: skip
-        readings.append((wanted, topic, read))
+        readings.append((wanted, topic, read_of(wanted, topic, committed)))
     readings = await without_diverged(readings, results, request, ctx)
     codes = {result.error_code for result in results.values()}
     at_once = bool(codes - WAITING) or not session.partitions
@@ -189,10 +184,7 @@ async def fetch(request: Any, ctx: RequestContext) -> Any:
         results[wanted] = partition_result(wanted, outcome, request)
     nodes = await explain_errors(readings, results, ctx)
     ctx.error_code = next((result.error_code for result in results.values() if result.error_code), ErrorCode.NONE)
-    sent = session.filter([(wanted, results[wanted]) for wanted in session.partitions])
-    return Response(
-        error_code=session.error, session_id=session.session_id, responses=by_topic(sent), node_endpoints=nodes
-    )
+    return response(session, [(wanted, results[wanted]) for wanted in session.partitions], nodes)
 
 
 @API.on_error
@@ -211,6 +203,12 @@ def error_response(request: Any, error: KafkaError, version: int) -> Any:
             for topic in request.topics
         ]
     )
+
+
+def read_of(wanted: WantedPartition, topic: Topic, committed: bool) -> Read:
+    """Return what to read from a partition."""
+    offset, max_bytes = wanted.fetch_offset, max(1, wanted.max_bytes)
+    return Read(topic, wanted.partition, offset, max_bytes, wanted.current_leader_epoch, committed, True)
 
 
 async def read_enough(reads: Sequence[Read], request: Any, ctx: RequestContext, *, at_once: bool) -> Sequence[Outcome]:
@@ -362,13 +360,13 @@ async def explain_errors(
     return list(nodes.values())
 
 
-def by_topic(sent: Sequence[tuple[WantedPartition, Any]]) -> list[Any]:
-    """Return the results of partitions grouped by topic."""
-    topics: dict[Any, Any] = {}
-    for wanted, result in sent:
-        key = wanted.topic or wanted.topic_id
+def response(session: FetchContext, results: Results, nodes: Sequence[Any] = ()) -> Any:
+    """Return the response with the results that the session lets through, grouped by topic."""
+    topics: dict[str | int, Any] = {}
+    for wanted, result in session.filter(results):
+        key = wanted.topic or wanted.topic_id.int  # the hash of a UUID is slow
         topic = topics.get(key)
         if topic is None:
             topic = topics[key] = TopicResult(topic=wanted.topic, topic_id=wanted.topic_id, partitions=[])
         topic.partitions.append(result)
-    return list(topics.values())
+    return Response(0, session.error, session.session_id, list(topics.values()), nodes)

@@ -24,7 +24,7 @@ from redbroker.broker.connections.frames import Frame, FrameReader
 from redbroker.broker.dispatch import Request, read_request, respond
 from redbroker.broker.listeners import Listener
 from redbroker.broker.logins.login import CLOSE_S, FRAME_BYTES_MAX, Login
-from redbroker.broker.repeated.fetch import FETCH
+from redbroker.broker.repeated.fetch import FETCH, follow
 from redbroker.broker.repeated.learned_requests import LearnedRequests, Repetition
 from redbroker.broker.request_context import Broker
 from redbroker.broker.session import CloseConnection, Session
@@ -45,8 +45,8 @@ class Slot:
     """One open request, or several that repeat an earlier one, in the order of the responses."""
 
     __slots__ = (
-        "abandoned", "begun", "closes", "complete", "frame", "held_bytes", "pipelined", "repetition", "request",
-        "requests", "segments", "task",
+        "abandoned", "begun", "closes", "complete", "held_bytes", "pipelined", "repetition", "request", "requests",
+        "segments", "task",
     )  # fmt: skip
 
     def __init__(self, request: Request | None, held_bytes: int, requests: int = 1) -> None:
@@ -58,7 +58,6 @@ class Slot:
         self.closes = False
         self.task: asyncio.Task[None] | None = None
         self.repetition: Repetition | None = None  # instead of a task
-        self.frame: Frame | None = None  # of a Fetch request
 
 
 class ClientConnection(asyncio.BufferedProtocol):
@@ -301,7 +300,7 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _start_waiting(self) -> None:
         """Decode the received requests, as many as the limit allows, and begin those that need not wait."""
         while self._waiting and self._open < self._in_flight_max and (self._muted is None or self._lost):
-            if self._learned.has_any and not self._due and self._repeat():
+            if self._learned.produces and not self._due and self._repeat():
                 continue
             frame = self._waiting.popleft()
             if isinstance(frame, CloseConnection):
@@ -323,7 +322,6 @@ class ClientConnection(asyncio.BufferedProtocol):
                 self._budget.count(0, held * (OBJECTS_FACTOR - 1))
                 held *= OBJECTS_FACTOR
             slot = Slot(request, held)
-            slot.frame = frame if request.api is FETCH else None
             self._slots.append(slot)
             self._open += 1
             self._due.append(slot)
@@ -336,8 +334,13 @@ class ClientConnection(asyncio.BufferedProtocol):
             slot, oldest = self._due[0], self._slots[0]
             if slot is not oldest and not (slot.pipelined and oldest.pipelined):
                 return
-            assert slot.request is not None
-            slot.task = self._loop.create_task(self._process(self._due.popleft(), slot.request))
+            request = self._due.popleft().request
+            assert request is not None
+            may_follow = request.api is FETCH and not slot.abandoned and (self.login is None or self.login.valid)
+            if may_follow and (following := follow(self._broker, request, self.session)):
+                self._begin_short(slot, following)
+            else:
+                slot.task = self._loop.create_task(self._process(slot, request))
 
     def _repeat(self) -> bool:
         """Begin the next requests without a task if they repeat an earlier one. Return False to read one in full.
@@ -352,30 +355,32 @@ class ClientConnection(asyncio.BufferedProtocol):
         if self.login is not None and not self.login.valid:
             return False
         frames: list[Any] = list(islice(waiting, min(self._in_flight_max - self._open, REPEATED_AT_ONCE)))
-        repetition = self._learned.find(frames, self._state.append_order, may_wait=not (slots or self._lost))
+        repetition = self._learned.find(frames, self._state.append_order)
         if repetition is None:
             return False
         count = repetition.requests
         slot = Slot(None, count * FRAME_OVERHEAD_BYTES + sum(map(len, frames[:count])), count)
         for _ in range(count):
             waiting.popleft()
-        slot.repetition, slot.pipelined, slot.begun = repetition, repetition.pipelined, True
         slots.append(slot)
         self._open += count
-        repetition.begin(partial(self._repeated, slot, repetition))
+        self._begin_short(slot, repetition)
         return True
 
+    def _begin_short(self, slot: Slot, repetition: Repetition) -> None:
+        slot.repetition, slot.pipelined, slot.begun = repetition, repetition.pipelined, True
+        repetition.begin(partial(self._repeated, slot, repetition))
+
     def _repeated(self, slot: Slot, repetition: Repetition, result: Any) -> None:
-        """Respond to the requests of `_repeat`, or run the request as any other now."""
+        """Respond to the requests of `_begin_short`, or run the request as any other now."""
         slot.repetition = None
         try:
-            response = repetition.respond(result)
-            if isinstance(response, tuple):
-                request, slot.frame = response
-                slot.request, slot.begun = request, False
-                slot.task = self._loop.create_task(self._process(slot, request))
+            slot.segments = repetition.respond(result)
+            if slot.segments is None:
+                assert slot.request is not None
+                slot.begun = False
+                slot.task = self._loop.create_task(self._process(slot, slot.request))
                 return
-            slot.segments = response
         except BaseException:
             slot.closes = True
             self._complete(slot)
@@ -394,8 +399,8 @@ class ClientConnection(asyncio.BufferedProtocol):
             slot.closes = request.closes
             if request.throttle_ms:
                 self._mute(request.throttle_ms / 1_000)
-            elif slot.pipelined or slot.frame is not None:
-                self._learned.learn(request, slot.frame, self.session)
+            elif slot.pipelined:
+                self._learned.learn(request, self.session)
         except CloseConnection as reason:
             slot.closes = True
             self._count_closed(reason)

@@ -1,1 +1,1 @@
-"""The short way for Produce and Fetch requests that repeat an earlier one."""
+"""The short way, without a task, for the Produce and Fetch requests that clients repeat most."""

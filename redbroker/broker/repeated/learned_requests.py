@@ -1,4 +1,4 @@
-"""What a connection remembers of its requests, because most clients repeat them.
+"""What a connection remembers of its Produce requests, because most clients repeat them.
 
 A connection learns from a request that was read in full. If the client never repeats one, it soon stops learning.
 """
@@ -8,8 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
-from redbroker.broker.repeated.fetch import FETCH, RepeatedFetch, repeated_fetch
-from redbroker.broker.repeated.produce import PRODUCE, RepeatedProduce, repeated_produce
+from redbroker.broker.repeated.produce import RepeatedProduce, repeated_produce
 
 if TYPE_CHECKING:
     from redbroker.broker.dispatch import Request
@@ -26,7 +25,7 @@ REPEATS_PER_LESSON = 8
 
 
 class Repetition(Protocol):
-    """`requests` requests that repeat an earlier one. `pipelined`: later Produce requests need not wait for them."""
+    """`requests` requests that run without a task. `pipelined`: later Produce requests need not wait for them."""
 
     requests: int
     pipelined: bool
@@ -34,62 +33,47 @@ class Repetition(Protocol):
     def begin(self, done: Callable[[Any], object]) -> None:
         """Call `done` once, with the result for `respond`."""
 
-    def respond(self, result: Any) -> list[Any] | tuple[Request, Any]:
-        """Return the segments of the responses; or a request that must run in full now, and its frame."""
+    def respond(self, result: Any) -> list[Any] | None:
+        """Return the segments of the responses, or None if the request must go the long way now."""
 
     def cancel(self) -> bool:
         """Stop if it only waits for an event, and return True. Then `done` is not called."""
 
 
 class LearnedRequests:
-    """`produces` are Produce requests by their repeated bytes, and `fetch` is the last Fetch request.
+    """`produces` are Produce requests by their repeated bytes. `repeats` counts those that were not read in full."""
 
-    `has_any` is False if there are none. `repeats` is the number of requests that were not read in full.
-    """
-
-    __slots__ = ("_broker", "_lessons", "fetch", "has_any", "produces", "repeats")
+    __slots__ = ("_broker", "_lessons", "produces", "repeats")
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._lessons = 0
         self.produces: dict[bytes, RepeatedProduce] = {}
-        self.fetch: RepeatedFetch | None = None
-        self.has_any = False
         self.repeats = 0
 
     def forget(self) -> None:
         """Forget all requests: the client has other rights now."""
         self.produces.clear()
-        self.fetch, self.has_any = None, False
 
-    def find(self, frames: list[Any], order: AppendOrder, *, may_wait: bool) -> Repetition | None:
+    def find(self, frames: list[Any], order: AppendOrder) -> Repetition | None:
         """The first frames, if they repeat a request that may begin now. The caller must call its `begin` at once.
 
         A worker that leaves rejects Produce requests. It must not append a later batch that repeats one of them.
         """
-        if self.produces and not order.reserved and not self._broker.leaving:
+        if not order.reserved and not self._broker.leaving:
             for produce in self.produces.values():
                 if (repeats := produce.read(frames)) is not None:
                     self.repeats += repeats.requests
                     return repeats
-        if not may_wait or self.fetch is None or self._broker.draining.is_set():
-            return None
-        if (following := self.fetch.follow(frames[0])) is not None:
-            self.repeats += 1
-        return following
+        return None
 
-    def learn(self, request: Request, frame: Any, session: Session) -> None:
+    def learn(self, request: Request, session: Session) -> None:
         """Remember a request that has its response."""
         if self._lessons > PRODUCES_MAX + self.repeats // REPEATS_PER_LESSON:
             return
-        if request.api is PRODUCE:
-            produce = repeated_produce(self._broker, request, session)
-            if produce is not None:
-                self._lessons += 1
-                self.produces[produce.around] = produce
-                if len(self.produces) > PRODUCES_MAX:
-                    del self.produces[next(iter(self.produces))]
-        elif request.api is FETCH and not (self.fetch and self.fetch.valid and self.fetch.asked(frame)):
+        produce = repeated_produce(self._broker, request, session)
+        if produce is not None:
             self._lessons += 1
-            self.fetch = repeated_fetch(self._broker, request, frame, session)
-        self.has_any = bool(self.produces or self.fetch)
+            self.produces[produce.around] = produce
+            if len(self.produces) > PRODUCES_MAX:
+                del self.produces[next(iter(self.produces))]

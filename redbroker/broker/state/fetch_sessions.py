@@ -57,6 +57,14 @@ class WantedPartition:
         self.current_leader_epoch: int = wanted.current_leader_epoch
         self.last_fetched_epoch: int = wanted.last_fetched_epoch
 
+    def knows(self, result: Any) -> bool:
+        """Whether the client has received the offsets of this result before, in its session."""
+        return bool(
+            result.high_watermark == self.sent_high_watermark
+            and result.last_stable_offset == self.sent_last_stable
+            and result.log_start_offset == self.sent_log_start
+        )
+
     def remember(self, result: Any) -> bool:
         """Remember what the client knows after this result. Return True if the result contains something new.
 
@@ -65,9 +73,7 @@ class WantedPartition:
         changed = bool(
             result.records
             or result.error_code
-            or result.high_watermark != self.sent_high_watermark
-            or result.last_stable_offset != self.sent_last_stable
-            or result.log_start_offset != self.sent_log_start
+            or not self.knows(result)
             or result.preferred_read_replica >= 0
             or result.diverging_epoch.epoch >= 0
         )

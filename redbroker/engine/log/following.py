@@ -1,11 +1,10 @@
-"""Waits for new records of a few partitions, without a task. Most requests of consumers that have read everything end
-this way.
+"""Waits for new records without a task. Most requests of consumers that have read everything end this way.
 
-    Log.follow ── all readers are at the end of their logs, and a subscription announces new records
-                    │
-                    ├─ this process appends ─► done([result …])    from its memory, see recent.py
-                    ├─ the time is over     ─► done([result …])    without records
-                    └─ anything else        ─► done(None)          the caller reads with `Log.read`
+Log.follow ── all readers are at the end of their logs, and a subscription announces new records
+                │
+                ├─ this process appends ─► done([result …])    from its memory, see recent.py
+                ├─ the time is over     ─► done([result …])    without records; done(None) after `STATE_VALID_S`
+                └─ anything else        ─► done(None)          the caller reads with `Log.read`
 """
 
 from __future__ import annotations
@@ -18,6 +17,11 @@ from redbroker.engine.announcements import Announcements, Waiter
 
 if TYPE_CHECKING:
     from redbroker.engine.log.reading import PartitionRead, ReadResult
+
+STATE_VALID_S = 5.0
+"""Nothing announces a new log start offset, or that Redis has lost a log. So idle readers ask Redis this often."""
+REPLY_ITERATIONS = 2
+"""The announcement of an own append can arrive just before its reply. A wait lasts so many iterations longer for it."""
 
 
 class Follower(Waiter):
@@ -37,7 +41,7 @@ class Follower(Waiter):
         super().__init__(known, missing)
         self._announcements, self._readings, self._done = announcements, readings, done
         self._loop = asyncio.get_running_loop()
-        self._timer: asyncio.TimerHandle | None = self._loop.call_later(timeout_s, self.wake, False)
+        self._timer: asyncio.TimerHandle | None = self._loop.call_later(timeout_s, self._expire)
         announcements.enter(self)
 
     def wake(self, result: bool) -> None:
@@ -55,8 +59,16 @@ class Follower(Waiter):
         self._announcements.leave(self)
         self._readings = ()
 
-    def _read(self) -> None:
-        """Return what the readers get without a request to Redis. The append has stored its records by now."""
+    def _expire(self) -> None:
+        """The time is over."""
+        if all(reading.state_age_s < STATE_VALID_S for reading in self._readings):
+            self.wake(False)
+        else:
+            self.cancel()
+            self._done(None)
+
+    def _read(self, tries: int = REPLY_ITERATIONS) -> None:
+        """Return what the readers get without a request to Redis."""
         if not self._readings:
             return  # cancelled
         self._announcements.leave(self)
@@ -66,7 +78,10 @@ class Follower(Waiter):
         now_s = self._loop.time()
         results: list[ReadResult] = []
         for reading in self._readings:
-            result = reading.recent_result(now_s) or reading.cached_result(self._announcements)
+            result = reading.cached_result(self._announcements) or reading.recent_result(now_s)
+            if result is None and reading.partition.pending_calls and tries:
+                self._loop.call_soon(self._read, tries - 1)
+                return
             if result is None:
                 self._done(None)
                 return

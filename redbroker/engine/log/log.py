@@ -330,7 +330,7 @@ class Log:
         for read in reads:
             reading = PartitionRead(self.partitions, read, read.max_bytes)
             partition = reading.partition
-            if partition.first_open_offset >= 0 or reading.cached_result(self._announcements) is None:
+            if partition.first_open_offset >= 0 or not reading.has_all(self._announcements):
                 return None
             readings.append(reading)
             known[partition.keys.tail] = partition.written

@@ -85,7 +85,6 @@ class Partition:
         "_epoch_starts",
         "_epochs",
         "_epochs_of",
-        "_sizes_at_s",
         "_unstored",
         "announced_end",
         "append_calls",
@@ -111,6 +110,7 @@ class Partition:
         "subscription",
         "topic",
         "unconfirmed",
+        "updated_s",
         "watermark_epoch",
         "written",
     )
@@ -136,7 +136,7 @@ class Partition:
         self._epochs_of = (0, 0)  # the leader epoch and its first offset when the table of epochs was loaded
 
         self.batch_bytes = self.batch_bytes_max = BATCH_BYTES_UNKNOWN  # of an average batch, and of the largest one
-        self._sizes_at_s = float("-inf")
+        self.updated_s = float("-inf")  # when a read has last returned the state
 
         self.append_calls = 0  # how many script calls have appended so far
         self.pending_calls: set[int] = set()  # the numbers of those without a reply
@@ -165,7 +165,7 @@ class Partition:
         self.first_dirty_offset = state.first_dirty_offset
         self.batch_bytes = max(1, state.written // max(1, state.batches))
         self.batch_bytes_max = max(1, state.batch_bytes_max)
-        self._sizes_at_s = now
+        self.updated_s = now
 
     @property
     def record_bytes(self) -> int:
@@ -200,7 +200,7 @@ class Partition:
         Sizes older than a second are not used, because the log may have other batches by now. Each then counts 1 MiB.
         """
         average = largest = BATCH_BYTES_UNKNOWN
-        if now - self._sizes_at_s < SIZES_VALID_S:
+        if now - self.updated_s < SIZES_VALID_S:
             average, largest = self.batch_bytes, self.batch_bytes_max
         return max(1, min(nbytes // average + 1, (nbytes + overshoot) // largest, ENTRIES_MAX))
 

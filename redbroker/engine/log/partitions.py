@@ -118,7 +118,7 @@ class Partitions:
         self._overshoot = settings.read_overshoot_bytes
         self._exists = exists
         self._watermark = watermark
-        self._now = now
+        self.now = now
         self._cached: dict[tuple[bytes, int], Partition] = {}
         self._read_state = script("read_state")
         self.tier: Tier
@@ -156,7 +156,7 @@ class Partitions:
             )
         log_end_offset = reply[1]  # the high watermark if there are no replicas
         state = self._watermark.limit(partition, LogState._make((*reply, log_end_offset)))
-        partition.update(state, self._now())
+        partition.update(state, self.now())
         return state
 
     async def state(self, partition: Partition, fail_fast: bool = False) -> LogState:
@@ -193,7 +193,7 @@ class Partitions:
         `partition.knows_epoch(offset)` must be true.
         """
         key = partition.keys.log
-        count = count or partition.entry_count(nbytes, self._overshoot, self._now())
+        count = count or partition.entry_count(nbytes, self._overshoot, self.now())
         return self._storage.call(
             key, "XRANGE", key, partition.first_id(offset), "+", "COUNT", count, fail_fast=fail_fast
         )

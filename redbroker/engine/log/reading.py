@@ -151,6 +151,11 @@ class PartitionRead:
         """Whether Redis does not have the records any more. It never gets them again."""
         return 0 <= self._offset < self.partition.local_start_offset
 
+    @property
+    def state_age_s(self) -> float:
+        """How long ago a read of this process has received the state of the log from Redis."""
+        return self._partitions.now() - self.partition.updated_s
+
     async def load_epochs(self) -> KafkaError | None:
         """Load the leader epoch of the offset. An error is the result of the read."""
         try:
@@ -199,21 +204,23 @@ class PartitionRead:
             and self._max_bytes > 0
         )
 
-    def cached_result(self, announcements: Announcements) -> ReadResult | None:
-        """An empty result without a request to Redis, if an active subscription would have announced new records."""
+    def has_all(self, announcements: Announcements) -> bool:
+        """Whether the reader is at the end, and an active subscription would have announced new records."""
         partition = self.partition
-        if (
-            self._at_end(announcements)
+        return (
+            self._offset == partition.high_watermark
             and self.read.leader_epoch in (-1, partition.leader_epoch)
-            and partition.subscription
-            and partition.subscription == announcements.subscription(partition.keys.tail)
-        ):
-            start, end = partition.log_start_offset, partition.high_watermark
-            return ReadResult(
-                start, end, partition.leader_epoch, partition.written, [], 0,
-                last_stable_offset=stable_offset(start, end, partition.first_open_offset),
-            )  # fmt: skip
-        return None
+            and announcements.unchanged(partition.keys.tail, self._offset, partition.subscription)
+        )
+
+    def cached_result(self, announcements: Announcements) -> ReadResult | None:
+        """An empty result without a request to Redis, if the reader `has_all`."""
+        if not self.has_all(announcements):
+            return None
+        partition = self.partition
+        start, end = partition.log_start_offset, partition.high_watermark
+        stable = stable_offset(start, end, partition.first_open_offset)
+        return ReadResult(start, end, partition.leader_epoch, partition.written, [], 0, False, stable)
 
     def send(self, announcements: Announcements) -> None:
         """Send the requests of one round.

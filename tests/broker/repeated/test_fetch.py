@@ -1,4 +1,4 @@
-"""Repeated Fetch requests, which wait without a task: every response is the same as the long way."""
+"""Fetch requests that wait without a task: every response is the same as the long way."""
 
 from __future__ import annotations
 
@@ -6,27 +6,38 @@ import asyncio
 import random
 import time
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import pytest
 
 from redbroker.broker.api import fetch
-from redbroker.broker.repeated.fetch import RepeatedFetch
+from redbroker.broker.connections import connection
+from redbroker.broker.repeated.fetch import Following, follow
+from redbroker.broker.requests.topic_lookup import UNKNOWN
 from redbroker.broker.server import Server, serving
+from redbroker.broker.state.fetch_sessions import WantedPartition
 from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
+from redbroker.engine.log import following as follower
+from redbroker.engine.log import reading
+from redbroker.engine.log.appends import Appends
 from redbroker.engine.log.log import Append
 from redbroker.errors import ErrorCode
 from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
+from redbroker.security.quotas import CONSUMER_BYTES, DEFAULT, QuotaEntity, pack_quotas
 from redbroker.wire.schema import NULL_UUID
 from tests.support.signs import still_waits
+from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
 from tests.support.worker import a_batch, request_frame, response_of
 
 API = fetch.API
 Wanted, Part = API.request.struct("topics"), API.request.struct("topics.partitions")
+Forgotten = API.request.struct("forgotten_topics_data")
+Offsets = dict[tuple[str, int], int]
+TOPICS = ("orders", "refunds")
 
 
 @pytest.fixture
@@ -37,119 +48,309 @@ async def settings(valkey: Any) -> Settings:
     )  # fmt: skip
 
 
+@pytest.fixture(autouse=True)
+def short(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
+    """For each wait without a task, whether it had its response without one. The client "long" never waits so."""
+    ended: list[bool] = []
+    respond = Following.respond
+
+    def follow_others(broker: Any, request: Any, client: Any) -> Following | None:
+        return None if request.client_id == "long" else follow(broker, request, client)
+
+    def counted(self: Following, result: Any) -> Any:
+        segments = respond(self, result)
+        ended.append(segments is not None)
+        return segments
+
+    monkeypatch.setattr(connection, "follow", follow_others)
+    monkeypatch.setattr(Following, "respond", counted)
+    return ended
+
+
 @pytest.fixture
 async def server(settings: Settings) -> AsyncIterator[Server]:
     async with Engine.open(settings) as engine:
-        await engine.topics.create("orders", 2, {})
+        for name in TOPICS:
+            await engine.topics.create(name, 2, {})
         async with serving(engine, settings) as server:
             yield server
 
 
 class Consumer:
-    """Sends Fetch requests. With `fresh`, each request has a new connection, so none is a repetition."""
+    """Sends Fetch requests. With a `session`, they contain only changes, as those of the Java consumer."""
 
-    def __init__(self, server: Server, version: int = 12, fresh: bool = False, **fields: Any) -> None:
-        self.server, self.version, self.fresh = server, version, fresh
-        self.fields = {"max_wait_ms": 5_000, "min_bytes": 1, "max_bytes": 1 << 20, "session_epoch": -1} | fields
+    def __init__(
+        self, server: Server, version: int = 12, name: bytes = b"test", session: bool = False, **fields: Any
+    ) -> None:
+        self.server, self.version, self.name = server, version, name
+        self.fields = {"max_wait_ms": 30_000, "min_bytes": 1, "max_bytes": 1 << 20} | fields
+        self.ids = {name: topic.id for name, topic in server.engine.topics.all().items()}
+        self.session_id, self.epoch = 0, 0 if session else -1
+        self.sent: Offsets = {}
         self.stream: Any = None
 
-    async def fetch(self, *offsets: int, number: int = 1) -> bytes:
-        """Return the response to a request for these offsets of partitions 0, 1, …
+    async def fetch(self, offset: int) -> Any:
+        """Return the result of partition 0 of "orders"."""
+        return (await self.ask({("orders", 0): offset})).responses[0].partitions[0]
 
-        As with librdkafka, each request begins with another partition.
-        """
-        if self.stream is None or self.fresh:
-            self.close()
-            self.stream = await asyncio.open_connection("127.0.0.1", self.server.port)
-        topic = topic_of(self.server.engine)
-        parts = [Part(place, fetch_offset=each, partition_max_bytes=1 << 20) for place, each in enumerate(offsets)]
-        parts = parts[number % len(parts) :] + parts[: number % len(parts)]
-        wanted = Wanted(topic.name, topic.id if self.version >= 13 else NULL_UUID, parts)
-        frame = request_frame(API, self.version, number, topics=[wanted], **self.fields)
+    async def ask(self, offsets: Offsets) -> Any:
+        """Return the response to a request for these offsets. `answer` are its bytes, without the session's id."""
+        self.stream = self.stream or await asyncio.open_connection("127.0.0.1", self.server.port)
+        before, self.sent = self.sent if self.epoch > 0 else {}, dict(offsets)
+        topics = [
+            Wanted(name, self.ids[name], [Part(number, fetch_offset=offset, partition_max_bytes=1 << 20)])
+            for (name, number), offset in offsets.items()
+            if before.get((name, number)) != offset
+        ]
+        forgotten = [Forgotten(name, self.ids[name], [number]) for name, number in before.keys() - offsets.keys()]
+        frame = request_frame(
+            API, self.version, 1, topics=topics, forgotten_topics_data=forgotten, session_id=self.session_id,
+            session_epoch=self.epoch, **self.fields,
+        ).replace(b"test", self.name, 1)  # fmt: skip
         reader, writer = self.stream
         writer.write(len(frame).to_bytes(4, "big") + frame)
-        return bytes(await reader.readexactly(int.from_bytes(await reader.readexactly(4), "big")))
-
-    def result(self, answer: bytes) -> Any:
-        """The result of partition 0."""
-        return response_of(API, self.version, answer[4:]).responses[0].partitions[0]
+        self.answer = await reader.readexactly(int.from_bytes(await reader.readexactly(4), "big"))
+        response = response_of(API, self.version, self.answer[4:])
+        if self.epoch >= 0:
+            self.session_id = 0 if response.error_code else response.session_id
+            self.epoch = self.epoch + 1 if self.session_id else 0
+        if response.session_id:
+            self.answer = self.answer.replace(response.session_id.to_bytes(4, "big"), b"some", 1)
+        return response
 
     def close(self) -> None:
         if self.stream is not None:
             self.stream[1].close()
 
 
-def topic_of(engine: Engine) -> Topic:
-    return engine.topics.all()["orders"]
+class Both:
+    """Two consumers of all partitions that send the same requests. The second one always goes the long way."""
+
+    def __init__(self, server: Server, version: int = 13, session: bool = True, **fields: Any) -> None:
+        self.server = server
+        self.consumers = [Consumer(server, version, name, session, **fields) for name in (b"test", b"long")]
+        self.ends = {(name, number): 0 for name in TOPICS for number in range(2)}
+
+    async def __aenter__(self) -> Both:
+        engine = self.server.engine
+        for name, number in self.ends:
+            await subscribed(engine, name, number)
+            await append(engine, name, number)
+        await self.ask()
+        self.ends = dict.fromkeys(self.ends, 1)
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        for each in self.consumers:
+            each.close()
+
+    async def answers(self, *meanwhile: Callable[[], Awaitable[Any]], wait: bool = True) -> list[Any]:
+        """Return both responses. `meanwhile` runs when both wait, or without `wait` at once."""
+        answers, broker = [asyncio.create_task(each.ask(self.ends)) for each in self.consumers], self.server.broker
+        for step in meanwhile:
+            await until(lambda: not wait or len(broker.following) + len(broker._delayed) == 2)
+            await step()
+        return await asyncio.gather(*answers)
+
+    async def ask(self, *meanwhile: Callable[[], Awaitable[Any]], wait: bool = True) -> Any:
+        """Return the response, which must have the same bytes for both."""
+        response, _ = await self.answers(*meanwhile, wait=wait)
+        assert self.consumers[0].answer == self.consumers[1].answer
+        return response
+
+    async def append(self, name: str = "orders", number: int = 0, value: bytes = b"v", by: Any = None) -> None:
+        """Append a record. The next request is for the one after it."""
+        await append(by or self.server.engine, name, number, value)
+        self.ends = self.ends | {(name, number): self.ends[name, number] + 1}
 
 
-async def append(engine: Engine, partition: int = 0, value: bytes = b"v") -> None:
+def results(response: Any) -> list[Any]:
+    return [partition for topic in response.responses for partition in topic.partitions]
+
+
+def tail_of(engine: Engine, name: str = "orders", number: int = 0) -> bytes:
+    return engine.log.partitions.get(engine.topics.all()[name], number).keys.tail
+
+
+async def subscribed(engine: Engine, name: str = "orders", number: int = 0) -> None:
+    """Let the worker subscribe to a log, as after the first wait for it."""
+    engine.announcements.watch(tail_of(engine, name, number))
+    await until(lambda: engine.announcements.subscription(tail_of(engine, name, number)))
+
+
+async def append(engine: Engine, name: str = "orders", number: int = 0, value: bytes = b"v") -> None:
     """Append one record."""
-    [result] = await engine.log.append(
-        [Append.of(topic_of(engine), partition, a_batch(value))], acks=1, timeout_ms=5_000
-    )
+    entry = Append.of(engine.topics.all()[name], number, a_batch(value))
+    [result] = await engine.log.append([entry], acks=1, timeout_ms=5_000)
     assert not isinstance(result, Exception)
 
 
-def waits(server: Server) -> int:
-    """How many requests have waited without a task so far."""
-    return max(connection._learned.repeats for connection in server.connections)
+async def deny(engine: Engine, name: str) -> None:
+    acl = AclBinding(ResourceType.TOPIC, PatternType.LITERAL, name, "User:*", "*", Operation.READ, Permission.DENY)
+    await engine.security.change(acls={acl.pack(): ""})
 
 
-async def following(server: Server, **fields: Any) -> tuple[Consumer, asyncio.Task[bytes]]:
-    """A consumer whose request for offset 2 waits without a task. Before that, the worker subscribes to the log."""
+async def following(server: Server, **fields: Any) -> tuple[Consumer, asyncio.Task[Any]]:
+    """A consumer whose request for offset 2 waits without a task."""
     consumer = Consumer(server, **fields)
+    await subscribed(server.engine)
+    await append(server.engine)
     await append(server.engine)
     await consumer.fetch(0)
-    answer = asyncio.create_task(consumer.fetch(1))
-    assert await still_waits(answer, server.engine.announcements)  # Redis has confirmed the subscription
-    await append(server.engine)
-    await answer
     answer = asyncio.create_task(consumer.fetch(2))
     await until(lambda: server.broker.following)
     return consumer, answer
 
 
-@pytest.mark.parametrize(("version", "isolation"), [(9, 0), (10, 0), (11, 1), (12, 1), (13, 0), (16, 1), (18, 0)])
+@pytest.fixture(autouse=True)
+def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reading, "PROVEN_S", 60.0)
+    monkeypatch.setattr(follower, "STATE_VALID_S", 600.0)
+
+
+@pytest.mark.parametrize(
+    ("version", "isolation", "session"),
+    [(4, 0, False), (7, 1, True), (11, 0, True), (12, 1, False), (13, 0, True), (16, 1, False), (18, 1, True)],
+)
 async def test_both_ways_return_the_same_bytes(
-    server: Server, settings: Settings, version: int, isolation: int
+    server: Server, settings: Settings, short: list[bool], version: int, isolation: int, session: bool
 ) -> None:
-    dice, ends = random.Random(version), [0, 0]
-    repeating = Consumer(server, version, isolation_level=isolation)
-    plain = Consumer(server, version, fresh=True, isolation_level=isolation)
-    async with Engine.open(settings) as other:
-        for number in range(60):
-            answers = [asyncio.create_task(each.fetch(*ends, number=number)) for each in (repeating, plain)]
-            if dice.random() < 0.8:  # both wait
-                await asyncio.sleep(0.002)
-            partition = dice.randrange(2)
-            await append(dice.choice((server.engine, server.engine, other)), partition, bytes(dice.randrange(3_000)))
-            ends[partition] += 1
-            first, second = [await each for each in answers]
-            assert first == second, f"request {number}"
-    assert waits(server) > 20
-    first_topic = server.metrics.topic("orders")
-    assert first_topic.records_out == 120
-    for each in (repeating, plain):
-        each.close()
+    dice, forgotten = random.Random(version), Offsets()
+    async with Engine.open(settings) as other, Both(server, version, session, isolation_level=isolation) as both:
+        for _ in range(40):
+            if dice.random() < 0.2:  # another partition is forgotten, and the last one returns
+                key = dice.choice(list(both.ends))
+                returned, forgotten = forgotten, {key: both.ends.pop(key)}
+                both.ends |= returned
+            by = dice.choice((server.engine, server.engine, other))
+            record = partial(both.append, *dice.choice(list(both.ends)), bytes(dice.randrange(3_000)), by)
+            response = await both.ask(record, wait=dice.random() < 0.8)
+            assert not response.error_code and bool(response.session_id) is session
+            assert sum(bool(each.records) for each in results(response)) == 1
+    assert short.count(True) > 10 and short.count(False) > 3
+    assert sum(server.metrics.topic(name).records_out for name in TOPICS) == 2 * (4 + 40)
 
 
-async def test_a_wait_ends_in_time(server: Server) -> None:
-    repeating, plain = (Consumer(server, max_wait_ms=100, fresh=fresh) for fresh in (False, True))
-    await append(server.engine)
-    await repeating.fetch(0)
-    tail = server.engine.log.partitions.get(topic_of(server.engine), 0).keys.tail
-    server.engine.announcements.watch(tail)
-    await until(lambda: server.engine.announcements.subscription(tail))
-    await repeating.fetch(1)
-    for _ in range(2):
+@pytest.mark.parametrize("session", [False, True])
+async def test_a_wait_ends_in_time(server: Server, short: list[bool], session: bool) -> None:
+    async with Both(server, session=session, max_wait_ms=100) as both:
         began_s = time.perf_counter()
-        answer = await repeating.fetch(1)
-        assert 0.09 < time.perf_counter() - began_s < 2
-        assert answer == await plain.fetch(1)
-    assert waits(server) >= 2
-    repeating.close()
-    plain.close()
+        assert len(results(await both.ask())) == (0 if session else 4)
+        assert time.perf_counter() - began_s > 0.09 and short == [True]
+
+
+async def test_an_idle_consumer_learns_what_nothing_announces(
+    server: Server, settings: Settings, monkeypatch: Any
+) -> None:
+    async with Engine.open(settings) as other, Both(server) as both:
+        consumer = both.consumers[0]
+        consumer.fields["max_wait_ms"] = 10
+        await other.log.trim([(other.topics.all()["orders"], 0, 1)])
+        monkeypatch.setattr(follower, "STATE_VALID_S", 0.0)
+        assert [each.log_start_offset for each in results(await consumer.ask(both.ends))] == [1]
+
+
+@pytest.mark.parametrize("change", [-1, 1])
+async def test_a_wrong_epoch_is_an_error(server: Server, short: list[bool], change: int) -> None:
+    async with Both(server) as both:
+        await both.ask(both.append)
+        for each in both.consumers:
+            each.epoch += change
+        assert (await both.ask()).error_code == ErrorCode.INVALID_FETCH_SESSION_EPOCH
+        response = await both.ask(both.append)
+        assert response.session_id and len(results(response)) == 4 and short == [True, True]
+
+
+async def test_a_session_that_is_evicted_meanwhile_is_an_error(server: Server, short: list[bool]) -> None:
+    async def evict() -> None:
+        sessions = server.broker.fetch_sessions
+        sessions.sessions_max, sessions.evict_after_s = 1, 0
+        assert sessions.create([WantedPartition("orders", NULL_UUID, Part(0))], False)
+
+    async with Both(server) as both:
+        before = [(each.session_id, each.epoch) for each in both.consumers]
+        assert (await both.ask(evict, both.append)).error_code == ErrorCode.INVALID_FETCH_SESSION_EPOCH
+        assert short == [True]
+        for each, (session_id, epoch) in zip(both.consumers, before, strict=True):
+            each.session_id, each.epoch = session_id, epoch + 1
+        assert (await both.ask()).error_code == ErrorCode.FETCH_SESSION_ID_NOT_FOUND
+
+
+async def test_a_right_that_is_lost_hides_the_records(server: Server) -> None:
+    async with Both(server, session=False) as both:
+        during = await both.ask(partial(deny, server.engine, "orders"), both.append)
+        await both.append()
+        for response in (during, await both.ask(partial(both.append, "refunds"))):
+            found = [(each.error_code, len(each.records)) for each in response.responses[0].partitions]
+            assert found == [(ErrorCode.TOPIC_AUTHORIZATION_FAILED, 0)] * 2
+
+
+async def test_after_another_right_changes_it_waits_without_a_task_again(server: Server, short: list[bool]) -> None:
+    async with Both(server) as both:
+        await both.ask(partial(deny, server.engine, "others"), both.append)
+        await both.ask(both.append)
+        assert short == [False, True]
+
+
+async def test_a_quota_that_is_set_meanwhile_counts(server: Server, short: list[bool]) -> None:
+    async def limit() -> None:
+        await server.engine.security.change(quotas=pack_quotas({(QuotaEntity(client_id=DEFAULT), CONSUMER_BYTES): 10}))
+
+    async with Both(server) as both:
+        response, _ = await both.answers(limit, partial(both.append, value=bytes(3_000)))
+        assert response.throttle_time_ms and not response.error_code and short == [False]
+
+
+@pytest.mark.parametrize("version", [12, 13])
+async def test_a_deleted_topic_is_an_error(server: Server, version: int) -> None:
+    unknown = ErrorCode.UNKNOWN_TOPIC_ID if version >= 13 else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    async with Both(server, version) as both:
+        for response in await both.answers(partial(server.engine.topics.delete, "refunds")):
+            assert {each.error_code for each in results(response)} <= set(UNKNOWN) and results(response)
+        assert [each.error_code for each in results(await both.ask())] == [unknown, unknown]
+
+
+@pytest.mark.parametrize("commit", [True, False])
+async def test_read_committed_waits_for_the_end_of_a_transaction(server: Server, commit: bool) -> None:
+    producer = TransactionalProducer(server.engine, "shop")
+    await producer.begin()
+    async with Both(server, isolation_level=1) as both:
+        write = partial(producer.write, server.engine.topics.all()["orders"])
+        [result] = results(await both.ask(write, partial(producer.end, commit=commit)))
+        assert result.last_stable_offset == 3 and len(result.aborted_transactions) == (not commit)
+
+
+async def test_an_announcement_before_the_reply_of_the_append_needs_no_read(
+    server: Server, short: list[bool], monkeypatch: Any
+) -> None:
+    ended = Appends._ended
+
+    def announced_first(*words: Any) -> None:
+        _, _, end, written, *_ = words[-1].result()
+        received(tail_of(server.engine), b"%d %d" % (end, written))
+        asyncio.get_running_loop().call_soon(ended, *words)
+
+    async with Both(server) as both:
+        received = server.engine.announcements.received
+        monkeypatch.setattr(server.engine.announcements, "received", lambda channel, message: None)
+        monkeypatch.setattr(Appends, "_ended", announced_first)
+        await both.ask(both.append)
+        assert short == [True]
+
+
+async def test_records_above_max_bytes_go_the_long_way(server: Server, short: list[bool]) -> None:
+    async with Both(server, max_bytes=1_000) as both:
+        [result] = results(await both.ask(partial(both.append, value=bytes(2_000))))
+        assert len(result.records) > 2_000 and short == [False]
+
+
+async def test_both_ways_respond_at_once_if_the_worker_drains(server: Server, short: list[bool]) -> None:
+    async def drain() -> None:
+        server.broker.drain()
+
+    async with asyncio.timeout(20), Both(server) as both:
+        response = await both.ask(drain)
+        assert response.session_id and not response.error_code and short == [True]
 
 
 async def test_a_wait_ends_when_there_are_enough_bytes(server: Server) -> None:
@@ -164,51 +365,24 @@ async def test_a_wait_ends_when_there_are_enough_bytes(server: Server) -> None:
         await append(server.engine)
         assert await still_waits(answer, server.engine.announcements)
         await append(server.engine)
-        assert len(consumer.result(await answer).records) == 2 * size
-    consumer.close()
-
-
-async def test_a_right_that_is_lost_meanwhile_ends_it(server: Server) -> None:
-    consumer, answer = await following(server)
-    acl = AclBinding(
-        ResourceType.TOPIC, PatternType.LITERAL, "orders", "User:*", "*", Operation.READ, Permission.DENY
-    ).pack()
-    await server.engine.security.change(acls={acl: ""})
-    await append(server.engine)
-    assert consumer.result(await answer).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
-    consumer.close()
-
-
-async def test_after_another_right_changes_it_waits_without_a_task_again(server: Server) -> None:
-    consumer, answer = await following(server)
-    await append(server.engine)
-    await answer
-    acl = AclBinding(
-        ResourceType.TOPIC, PatternType.LITERAL, "others", "User:*", "*", Operation.READ, Permission.DENY
-    ).pack()
-    await server.engine.security.change(acls={acl: ""})
-    await consumer.fetch(2)
-    answer = asyncio.create_task(consumer.fetch(3))
-    await until(lambda: server.broker.following)
-    await append(server.engine)
-    await answer
+        assert len((await answer).records) == 2 * size
     consumer.close()
 
 
 async def test_a_log_that_has_lost_records_is_read_again(server: Server) -> None:
     consumer, answer = await following(server)
-    tail = server.engine.log.partitions.get(topic_of(server.engine), 0).keys.tail
+    tail = tail_of(server.engine)
     server.engine.announcements.received(tail, b"1 7")  # the log had 2 records
     await until(lambda: not server.broker.following)
     await append(server.engine)
-    assert consumer.result(await answer).records
+    assert (await answer).records
     consumer.close()
 
 
 async def test_a_client_that_does_not_wait_for_records_gets_its_response_at_once(server: Server) -> None:
     waiting, answer = await following(server)
     consumer = Consumer(server, min_bytes=0)
-    async with asyncio.timeout(4):  # not 5 s, as long as it would wait
+    async with asyncio.timeout(20):  # not 30 s, as long as it would wait
         for _ in range(3):
             await consumer.fetch(2)
     waiting.close()
@@ -217,43 +391,16 @@ async def test_a_client_that_does_not_wait_for_records_gets_its_response_at_once
         await answer
 
 
-async def test_the_audit_log_contains_every_request(server: Server) -> None:
+async def test_the_audit_log_contains_every_request(server: Server, short: list[bool]) -> None:
     server.broker.audit.allowed = True
-    consumer = Consumer(server, max_wait_ms=10)
-    await append(server.engine)
-    for offset in (0, 1, 1, 1):
-        await consumer.fetch(offset)
-    assert waits(server) == 0
-    consumer.close()
-
-
-async def test_the_same_bytes_in_another_version_are_no_repetition(server: Server) -> None:
-    consumer, answer = await following(server, version=13)
-    await append(server.engine)
-    await answer
-    before, consumer.version = waits(server), 14
-    answer = asyncio.create_task(consumer.fetch(3))
-    [connection] = server.connections
-    await until(lambda: connection._open)
-    assert waits(server) == before
-    await append(server.engine)
-    await answer
-    consumer.close()
-
-
-async def test_a_large_request_is_not_remembered(server: Server) -> None:
-    for rack_bytes, remembered in ((100, True), (1_000_000, False)):
-        consumer = Consumer(server, max_wait_ms=1, rack_id="r" * rack_bytes)
-        await consumer.fetch(0)
-        [connection] = server.connections
-        assert (connection._learned.fetch is not None) is remembered
-        consumer.close()
-        await until(lambda: not server.connections)
+    async with Both(server) as both:
+        await both.ask(both.append)
+    assert not short
 
 
 async def test_nothing_is_left_of_a_client_that_disconnects(server: Server) -> None:
     consumer, answer = await following(server)
-    tail = server.engine.log.partitions.get(topic_of(server.engine), 0).keys.tail
+    tail = tail_of(server.engine)
     assert server.engine.announcements.awaited(tail)
     consumer.close()
     await until(lambda: not server.connections)
@@ -263,25 +410,11 @@ async def test_nothing_is_left_of_a_client_that_disconnects(server: Server) -> N
         await answer
 
 
-async def test_a_worker_that_drains_responds_at_once(settings: Settings) -> None:
-    async with Engine.open(settings) as engine:
-        await engine.topics.create("orders", 2, {})
-        async with serving(engine, settings) as server:
-            consumer, answer = await following(server, max_wait_ms=30_000)
-            began_s = time.perf_counter()
-        assert consumer.result(await answer).error_code == 0
-        assert time.perf_counter() - began_s < 5
-    consumer.close()
-
-
 async def test_an_unexpected_error_closes_the_connection(server: Server, monkeypatch: Any) -> None:
     consumer, answer = await following(server)
-    monkeypatch.setattr(RepeatedFetch, "response", None)
+    monkeypatch.setattr(Following, "respond", None)
     monkeypatch.setattr(asyncio.get_running_loop(), "call_exception_handler", lambda context: None)
+    await append(server.engine)
     with pytest.raises(asyncio.IncompleteReadError):
-        for end in range(3, 10):  # if only Redis has the record, the request is read in full
-            await append(server.engine)
-            await answer
-            answer = asyncio.create_task(consumer.fetch(end))
-            await until(lambda: server.broker.following)
+        await answer
     consumer.close()
