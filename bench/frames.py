@@ -113,9 +113,18 @@ def _receive(connection: socket.socket, size: int) -> memoryview:
 
 def fetch_request(topic_id: bytes, partition: int, offset: int) -> bytes:
     """A Fetch v16 request for one partition, with the limits of librdkafka."""
-    asked = struct.pack(">iiqiqi", partition, -1, offset, -1, -1, 1 << 20)
-    topic = b"\x02" + topic_id + b"\x02" + asked + b"\x00\x00"
-    return flexible_request(1, 16, struct.pack(">iiibii", 500, 1, 50 << 20, 0, 0, -1) + topic + b"\x01\x01")
+    return fetch_of({topic_id: {partition: offset}}, wait_ms=500)
+
+
+def fetch_of(offsets: dict[bytes, dict[int, int]], session: int = 0, epoch: int = -1, wait_ms: int = 10_000) -> bytes:
+    """The same for the offsets of several partitions, by topic id."""
+    body = struct.pack(">iiibii", wait_ms, 1, 50 << 20, 0, session, epoch) + unsigned_varint(len(offsets) + 1)
+    for topic_id, partitions in offsets.items():
+        body += topic_id + unsigned_varint(len(partitions) + 1)
+        for partition, offset in partitions.items():
+            body += struct.pack(">iiqiqib", partition, -1, offset, -1, -1, 1 << 20, 0)
+        body += b"\x00"
+    return flexible_request(1, 16, body + b"\x01\x01")
 
 
 def fetched(answer: memoryview, offset: int) -> tuple[int, int]:

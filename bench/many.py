@@ -48,6 +48,17 @@ def fan_out(contender: Contender, sizes: Sizes) -> Samples:
     return samples
 
 
+def waiting(contender: Contender, sizes: Sizes) -> Samples:
+    """Let consumers with sessions, and with several topics, wait for single records."""
+    samples: Samples = {}
+    with contender.run() as running:
+        for name, topics, session in (("waiting_session", 1, True), ("waiting_topics", 3, False)):
+            load = {"topics": topics, "session": session, "seconds": 2 * sizes.window_seconds}
+            _, cpu = run_client("waiting_fetches", running, bootstrap=running.bootstrap, topic=name, **load)
+            samples[name] = Sample(sum(us for role, us in cpu.items() if role != "client"), cpu)
+    return samples
+
+
 def connections(contender: Contender, sizes: Sizes) -> Samples:
     """Open many connections."""
     with contender.run() as running:
@@ -69,5 +80,6 @@ MANY = (
         once=True,
     ),
     Workload(fan_out, (*(f"fan_out_{consumers}" for consumers in CONSUMERS), "fan_out_p99"), COMPARED),
+    Workload(waiting, ("waiting_session", "waiting_topics"), COMPARED),
     Workload(connections, ("connections",), (BASELINE, *COMPARED)),
 )  # fmt: skip

@@ -388,6 +388,8 @@ MEASURES: dict[str, Measure] = {
         Measure("fan_out_4", "the same, 4 consumers", "µs", 2),
         Measure("fan_out_16", "the same, 16 consumers", "µs", 2),
         Measure("fan_out_p99", "the same, produce to consumer, p99", "ms", 2),
+        Measure("waiting_session", "16 consumers with sessions wait for 4 partitions: CPU of servers per fetch", "µs"),
+        Measure("waiting_topics", "the same, without sessions, for 3 topics with 4 partitions each", "µs"),
         Measure("connections", "new connections, one after another", "connections/s"),
         Measure(
             "start", "start until the first ApiVersions response", "ms", at_most=700, judged=("dev",), kafka_at_most=0.1
