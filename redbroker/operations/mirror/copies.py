@@ -51,6 +51,7 @@ class Copies:
         """`on_copied` is called with the number of records that were just copied."""
         self._source, self._reject, self._on_copied = source, reject, on_copied
         self._copies: dict[TopicPartition, PartitionCopy] = {}
+        self._of_topic: dict[str, set[TopicPartition]] = {}
         self.suspended: set[TopicPartition] = set()
         """Partitions that wait, after an error or at the beginning."""
         self._reassign = False  # whether the source must read other partitions, or from other positions on
@@ -65,11 +66,7 @@ class Copies:
     @property
     def topics(self) -> list[str]:
         """The topics of all copies."""
-        return sorted({at.topic for at in self._copies})
-
-    @property
-    def _active(self) -> set[TopicPartition]:
-        return self._copies.keys() - self.suspended
+        return sorted(self._of_topic)
 
     def __contains__(self, at: TopicPartition) -> bool:
         return at in self._copies
@@ -77,14 +74,16 @@ class Copies:
     def add(self, copy: PartitionCopy) -> None:
         """Begin to copy a partition."""
         self._copies[copy.at] = copy
+        self._of_topic.setdefault(copy.at.topic, set()).add(copy.at)
         self.suspend(copy.at)
         self._resume_s = 0.0
 
     def forget(self, topic: str) -> None:
         """Stop to copy a topic."""
-        self._copies = {at: copy for at, copy in self._copies.items() if at.topic != topic}
-        self.suspended = {at for at in self.suspended if at.topic != topic}
-        self._reassign = True
+        for at in self._of_topic.pop(topic, ()):
+            del self._copies[at]
+            self.suspended.discard(at)
+            self._reassign = True
 
     def suspend(self, at: TopicPartition) -> None:
         """Let a partition continue at its log end soon."""
@@ -101,7 +100,7 @@ class Copies:
         if self._reassign:
             self._reassign = False  # it can become True again meanwhile
             try:
-                await self._source.read_from({at: self._copies[at].position for at in self._active})
+                await self._source.read_from({at: to for at, to in self.positions.items() if at not in self.suspended})
             except KafkaError:
                 self._reassign = True
                 raise
@@ -109,14 +108,14 @@ class Copies:
         for at, error in failed.items():
             self._note(at, error)
         await self._check_ids({at.topic for at in records})
-        found = (records.keys() | ends.keys()) & self._active
+        found = [at for at in {*records, *ends} if at in self._copies and at not in self.suspended]
         await asyncio.gather(*(self._store(self._copies[at], records.get(at, ()), ends.get(at, 0)) for at in found))
 
     async def _check_ids(self, topics: set[str]) -> None:
         """Reject topics that were created again in Kafka, after their records were read and before they are stored."""
         ids = await self._source.topic_ids(topics)
-        for at, copy in list(self._copies.items()):
-            topic_id = ids.get(at.topic, copy.mirrored_id)
+        for copy in [self._copies[at] for name in ids for at in self._of_topic.get(name, ())]:
+            at, topic_id = copy.at, ids[copy.at.topic]
             if isinstance(topic_id, KafkaError):
                 self._note(at, topic_id)
             elif topic_id != copy.mirrored_id:

@@ -48,6 +48,7 @@ STILL_S = 5.0
 TAKE_OVER_S = 30.0
 NAMES_MAX = 5
 AT_ONCE = 500
+TOPICS_AT_ONCE = 50
 
 CONFIG = "mirror.source"
 GONE = (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID)
@@ -211,16 +212,7 @@ class Mirror:
             self._reject(name, TAKEN)
         await self._take_over()
         ids = await self._source.topic_ids(found)
-        for name in sorted(found.keys() - self._rejected.keys() - self.finished):
-            try:
-                await self._begin(name, found[name], raised(ids[name]))
-            except KafkaError as failure:
-                if failure.code is ErrorCode.NETWORK_EXCEPTION:
-                    raise
-                if failure.retriable:
-                    self._log.add(name, logging.WARNING, "Topic %s waits: %s", name, failure.message)
-                elif failure.code is not ErrorCode.TOPIC_ALREADY_EXISTS:  # otherwise, another mirror was faster
-                    self._reject(name, failure.message.rstrip("."))
+        await self._begin(sorted(found.keys() - self._rejected.keys() - self.finished), ids)
         known = self._engine.topics.all()
         self._same = {name for name in self.finished & known.keys() if known[name].mirrored_id == ids.get(name)}
         left, positions = self._records_left(), self._copies.positions
@@ -263,8 +255,9 @@ class Mirror:
         """Warn of records that Kafka has got after their topic was finished."""
         finished = {name: self._found[name] for name in self.finished & self._found.keys()}
         late = await records_left(self._engine, self._source, finished)
-        for name in finished:
-            if counts := [f"{count} of {at}" for at, count in late.items() if at.topic == name and count]:
+        for name, partitions in finished.items():
+            places = [TopicPartition(name, number) for number in range(partitions)]
+            if counts := [f"{late[at]} of {at}" for at in places if late.get(at)]:
                 records = ", ".join(counts[:NAMES_MAX])
                 if self._late.get(name) != records:
                     log.warning(
@@ -312,8 +305,31 @@ class Mirror:
 
     # --- topics ----------------------------------------------------------------------------------------------------
 
-    async def _begin(self, name: str, count: int, topic_id: str) -> None:
-        """Create a topic, or its new partitions, and copy those that are not copied yet."""
+    async def _begin(self, names: Sequence[str], ids: Mapping[str, str | KafkaError]) -> None:
+        """Copy the partitions of these topics that are not copied yet.
+
+        They begin together, because each beginning makes librdkafka assign all partitions again.
+        """
+        new: list[PartitionCopy] = []
+        for some in portions(names, TOPICS_AT_ONCE):
+            results = await asyncio.gather(*(self._prepare(name, ids[name]) for name in some), return_exceptions=True)
+            for name, result in zip(some, results, strict=True):
+                if isinstance(result, list):
+                    new += result
+                elif not isinstance(result, KafkaError) or result.code is ErrorCode.NETWORK_EXCEPTION:
+                    raise result
+                elif result.retriable:
+                    self._log.add(name, logging.WARNING, "Topic %s waits: %s", name, result.message)
+                elif result.code is not ErrorCode.TOPIC_ALREADY_EXISTS:  # otherwise, another mirror was faster
+                    self._reject(name, result.message.rstrip("."))
+        await self._signs.claim({copy.at.topic for copy in new} - self._rejected.keys())
+        for copy in new:
+            if copy.at.topic not in self._rejected:  # since this call began
+                self._copies.add(copy)
+
+    async def _prepare(self, name: str, found_id: str | KafkaError) -> list[PartitionCopy]:
+        """Create a topic, or its new partitions. Returns copies for those that have none yet."""
+        count, topic_id = self._found[name], raised(found_id)
         source = f"{self._source.servers} {topic_id}"
         topic = await self._engine.topics.find(name)
         if topic is None:
@@ -324,21 +340,17 @@ class Mirror:
             raise UsageError(f"{self._source.servers} is RedBroker itself, with the same storage")
         elif not topic.mirrored_id:
             self._reject(name, "it exists here and is no mirror. fix: if it is not needed, delete it and start again")
-            return
+            return []
         elif not topic.mirror_source:
             self.finished.add(name)
-            return
+            return []
         elif topic.mirrored_id != topic_id:
             self._reject(name, CREATED_AGAIN)
-            return
+            return []
         elif topic.partitions < count:
             topic = await self._engine.topics.grow(name, count)
         new = [number for number in range(count) if TopicPartition(name, number) not in self._copies]
-        if new:
-            await self._signs.claim([name])
-        if name not in self._rejected:  # since this call began
-            for number in new:
-                self._copies.add(PartitionCopy(self._engine, topic, number))
+        return [PartitionCopy(self._engine, topic, number) for number in new]
 
     def _reject(self, name: str, reason: str) -> None:
         """Do not copy a topic any more."""

@@ -33,6 +33,7 @@ from redbroker.operations.mirror.source import Source
 from redbroker.operations.mirror.status import status
 from redbroker.types import TopicPartition
 from redbroker.wire.records import Record, build_batch
+from tests.support.background import running
 from tests.support.servers import Server
 from tests.support.signs import until_called
 from tests.support.streams_members import join_streams, leave_streams
@@ -139,6 +140,34 @@ async def offsets_of(engine: Engine, group: str) -> list[int]:
 
 
 # --- a whole move ---------------------------------------------------------------------------------------------
+
+
+async def test_many_new_topics_are_assigned_together(
+    running_kafka: Kafka, there: Engine, here: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An assignment costs time for every partition. With one for each new topic, the time would grow as a square."""
+    monkeypatch.setattr(module, "TOPICS_AT_ONCE", 2)
+    await asyncio.gather(*(there.topics.create(f"t{number}", 1) for number in range(12)))
+    source, assigned, added = Source(running_kafka.address, {}), [], []
+    mirror, read_from, create = Mirror(here, source, ["*"]), source.read_from, here.topics.create
+
+    async def counted(positions: Any) -> None:
+        assigned.append(len(positions))
+        await read_from(positions)
+
+    async def noted(*words: Any) -> Topic:
+        added.append(len(mirror.topics))
+        return await create(*words)
+
+    monkeypatch.setattr(source, "read_from", counted)
+    monkeypatch.setattr(here.topics, "create", noted)
+    try:
+        await source.topic_ids(there.topics.all())  # the worker reads the topics that it does not know
+        async with running(mirror.run):
+            await until(lambda: 12 in assigned, 60)
+    finally:
+        await source.close()
+    assert (added, assigned) == ([0] * 12, [12])
 
 
 async def test_a_finished_mirror_has_the_same_records_offsets_and_configs(
