@@ -635,7 +635,7 @@ class Log:
     async def open_partitions(self, topic: Topic, first: int = 0) -> None:
         """Create the logs of a new topic, or of its partitions from `first` on. Existing logs are kept."""
         for numbers in portions(range(first, topic.partitions), OPEN_AT_ONCE):
-            await asyncio.gather(*(self.partitions.open(topic, number) for number in numbers))
+            await self.partitions.open_all(topic, numbers)
 
     async def drop_partitions(self, topic: Topic) -> None:
         """Delete the logs of a deleted topic. Those of a newer topic with the same name are kept."""

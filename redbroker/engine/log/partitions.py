@@ -14,9 +14,11 @@ from struct import Struct
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbroker.config import Settings
+from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log.partition import PARTITIONS_CACHED_MAX, LogState, Partition
 from redbroker.engine.scripts import script
 from redbroker.errors import ErrorCode, KafkaError
+from redbroker.types import TopicPartition, portions
 from redbroker.wire.records import new_tuple, read_headers
 
 if TYPE_CHECKING:
@@ -34,6 +36,8 @@ LAST_OFFSET_DELTA = Struct(">i").unpack_from  # at byte 23 of a batch
 DROPPED_MARKER_MS = 600_000
 STEP_ENTRIES, STEP_BYTES = 250, 4 * 1024 * 1024
 """What one call deletes at most. Redis needs about half a millisecond for it and serves no other request meanwhile."""
+STEP_LOGS = 50
+"""How many logs one call creates, in about the same time."""
 
 
 class Tier(Protocol):
@@ -100,6 +104,12 @@ def split(slice_: Slice) -> list[StoredBatch]:
         batches.append(StoredBatch(batch, header.base_offset, next_offset, header.partition_leader_epoch))
         at = end
     return batches
+
+
+def _cleared(keys: PartitionKeys) -> tuple[bytes, ...]:
+    """The keys that a new log must not inherit, in the order of open_partition.lua."""
+    log_keys = keys.log, keys.state, keys.epochs, keys.producers, keys.times
+    return *log_keys, *keys.compaction, *keys.transactional, *keys.tier, *keys.queue
 
 
 class Partitions:
@@ -218,14 +228,21 @@ class Partitions:
 
     async def open(self, topic: Topic, number: int, *, again: bool = False) -> bool:
         """Create an empty log if this topic has none; returns whether it did. `again`: there should have been one."""
-        keys = self.get(topic, number).keys
-        created = await self._storage.run(
-            script("open_partition"),
-            (keys.log, keys.state, keys.epochs, keys.producers, keys.times, *keys.compaction, *keys.transactional,
-             *keys.tier, *keys.queue),
-            (topic.hex, topic.created_ms, int(again)),
-        )  # fmt: skip
-        return bool(created)
+        keys, args = _cleared(self.get(topic, number).keys), (topic.hex, topic.created_ms, int(again))
+        return bool(await self._storage.run(script("open_partition"), keys, args))
+
+    async def open_all(self, topic: Topic, numbers: Sequence[int]) -> None:
+        """The same for neighbouring partitions. A single server creates many new logs in one call."""
+        if not self._storage.cluster:
+            keys = PartitionKeys(self._prefix, TopicPartition(topic.name, numbers[0]))
+            suffixes = [key.rpartition(b":")[2] for key in _cleared(keys)]
+            args = topic.hex, topic.created_ms, PartitionKeys.states(self._prefix, topic.name).removesuffix(b"state")
+            calls = [
+                self._storage.run(script("open_new_partitions"), (keys.state,), (*args, some[0], some[-1], *suffixes))
+                for some in portions(numbers, STEP_LOGS)
+            ]
+            numbers = [number for others in await asyncio.gather(*calls) for number in others]
+        await asyncio.gather(*(self.open(topic, number) for number in numbers))
 
     async def reopen(self, partition: Partition) -> None:
         """Open the log of an existing partition; UNKNOWN_TOPIC_OR_PARTITION if the partition does not exist."""

@@ -15,7 +15,7 @@
 -- ARGV     topic_id created_ms:int again:int
 -- RETURNS  created
 -- ERRORS   UNKNOWN_TOPIC_ID CORRUPT_MESSAGE
--- USES     reject leader_epoch drop_shares
+-- USES     reject leader_epoch drop_shares empty_log
 
 local PRODUCERS_MAX = 1000 -- with more producers, some may have to wait until none of their batches can be under way
 
@@ -34,10 +34,7 @@ local old_producers = redis.call('HLEN', producers) <= PRODUCERS_MAX and redis.c
 redis.call('UNLINK', log, state, epochs, producers, times, janitor, compacted, compacted_times, transactions, open,
   aborted, objects, waste, delayed, delayed_batches, unique, schedules, schedule_times)
 drop_shares(shares)
-redis.call('HSET', state, 'id', topic_id, 'created', string.format('%.0f', created_ms),
-  'rid', replication_id(replication_info()), 'epoch', epoch, 'since', 0, 'next', 0, 'start', 0,
-  'written', 0, 'batches', 0, 'trimmed', 0, 'largest', 0, 'time', -1, 'time_at', -1)
-redis.call('ZADD', epochs, 0, epoch)
+empty_log(state, epochs, topic_id, string.format('%.0f', created_ms), replication_id(replication_info()), epoch)
 for _, producer in ipairs(old_producers) do
   redis.call('HSET', producers, 'before ' .. string.sub(producer, -16), '0 ' .. redis.call('TIME')[1])
 end

@@ -65,7 +65,7 @@ class MemoryStorage:
         """Run a script; there are no replicas to wait for."""
         return _answer(lambda: (self.server.run(script, keys, args), 0))
 
-    keeps_in_sync = False
+    cluster = keeps_in_sync = False
     quorum = None
 
     def each_master(self, *command: Argument, fail_fast: bool = False) -> dict[str, asyncio.Future[Any]]:

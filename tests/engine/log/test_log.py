@@ -415,6 +415,29 @@ async def test_a_topic_that_is_created_again_has_an_empty_log(log: Log, storage:
     assert (await get(log, new, 0)).high_watermark == 1
 
 
+async def test_many_new_logs_need_few_calls_and_inherit_nothing(
+    log: Log, storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic, run, scripts = a_topic(partitions=120), storage.run, []
+    left = {7: "rb:{orders:7}:producers", 50: "rb:{orders:50}:schedule_times", 119: "rb:{orders:119}:unique"}
+    for key in left.values():  # of a topic whose states are lost
+        await storage.call(b"x", "HSET", key, "field", "value")
+
+    def counted(script: Any, *words: Any, **options: Any) -> Any:
+        scripts.append(script.name)
+        return run(script, *words, **options)
+
+    monkeypatch.setattr(storage, "run", counted)
+    await log.open_partitions(topic, 2)
+    assert scripts == ["open_new_partitions"] * 3 + ["open_partition"] * len(left)
+    assert await storage.call(b"x", "EXISTS", left[50], left[119], "rb:{orders:1}:state", "rb:{orders:120}:state") == 0
+    states = [await storage.call(b"x", "HGETALL", f"rb:{{orders:{number}}}:state") for number in range(2, 120)]
+    assert states[0] and states == [states[7 - 2]] * 118
+    await put(log, topic, a_batch(5), 2)
+    await log.open_partitions(topic)
+    assert (await log.bounds([(topic, 2)]))[0].log_end_offset == 5  # type: ignore[union-attr]
+
+
 async def test_producers_of_a_deleted_topic_are_stored_under_names_that_older_workers_ignore(
     log: Log, storage: RedisStorage
 ) -> None:
