@@ -157,6 +157,8 @@ Cluster: rb:{meta}:…
     group_configs  hash     <config>:<group> -> value
     groups         hash     group name -> JSON {type, protocol_type, phase}; can be out of date for a short time
     transactional_ids  hash  transactional id -> its transaction.timeout.ms
+    changed_groups, changed_ids
+                   zset     the names that have changed last in these two lists, see cluster/list_copy.py
     group_creators, topic_creators, transactional_id_creators
                    hash     name -> who created it: `User:NAME`, or the address of a client without a login
     streams        hash     id of a stream application -> JSON of its topology, see streams/description.py
@@ -383,6 +385,8 @@ class MetaKeys:
     __slots__ = (
         "absent",
         "beats",
+        "changed_groups",
+        "changed_ids",
         "changes",
         "cluster",
         "configs",
@@ -416,6 +420,8 @@ class MetaKeys:
     def __init__(self, prefix: str) -> None:
         stem = f"{prefix}:{{meta}}:"
         self.groups = f"{stem}groups".encode()
+        self.changed_groups = f"{stem}changed_groups".encode()
+        self.changed_ids = f"{stem}changed_ids".encode()
         self.group_creators = f"{stem}group_creators".encode()
         self.topics = f"{stem}topics".encode()
         self.topic_creators = f"{stem}topic_creators".encode()

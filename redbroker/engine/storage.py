@@ -3,7 +3,7 @@
 `RedisStorage` (`redis/storage.py`) implements it for every form of Redis, and `MemoryStorage` (`memory/storage.py`) for
 tests without a server. Both send the same scripts (`scripts.py`) with the same keys (`keys.py`).
 
-    reply = await storage.run(script("store_group_summary"), (keys.groups,), (name, summary))
+    reply = await storage.run(script("store_group_summary"), (keys.groups, keys.changed_groups), arguments)
     value = await storage.call(keys.state, "HGET", keys.state, "next")
 
 Each call returns a future at once. It ends with the reply (bytes, int, list or None) or with a `KafkaError`. Calls

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import orjson
 
 from redbroker.engine.cluster.creators import Creators
+from redbroker.engine.cluster.list_copy import ListCopy
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
@@ -46,7 +47,8 @@ class GroupList:
     def __init__(self, storage: Storage, settings: Settings) -> None:
         self._storage = storage
         keys = MetaKeys(settings.key_prefix)
-        self._key = keys.groups
+        self._key, self._changed = keys.groups, keys.changed_groups
+        self._copy = ListCopy(storage, keys.groups, keys.changed_groups, keys.workers)
         self._creators = Creators(storage, keys.groups, keys.group_creators, "groups_max", settings.groups_max)
         self.summaries: dict[str, bytes] = {}
 
@@ -57,7 +59,7 @@ class GroupList:
     async def refresh(self) -> None:
         """Read the list again. Groups that this process lists meanwhile stay in `summaries`."""
         before = set(self.summaries)
-        found = await self.read()
+        found = await self._copy.read()
         self.summaries = found | {name: text for name, text in self.summaries.items() if name not in before}
 
     async def add(self, name: str, group: Group | None) -> None:
@@ -85,10 +87,10 @@ class GroupList:
         """Remove a deleted group."""
         self.summaries.pop(name, None)
         self._creators.forget(name)
-        await self._storage.call(self._key, "HDEL", self._key, name)
+        await self._copy.remove(name)
 
     def _write(self, name: str, text: bytes, only: str, most: int) -> asyncio.Future[Any]:
-        return self._storage.run(script("store_group_summary"), (self._key,), (name, text, only, most))
+        return self._storage.run(script("store_group_summary"), (self._key, self._changed), (name, text, only, most))
 
 
 def summary(group: Group | None) -> bytes:

@@ -3,11 +3,11 @@
 -- With `only` = "unlisted", a listed group is not changed. With "listed", a group that is not listed is not added: it
 -- may have been deleted after the caller read it.
 --
--- KEYS     groups
+-- KEYS     groups changed
 -- ARGV     name summary only groups_max:int
 -- RETURNS  stored
 -- ERRORS   POLICY_VIOLATION
--- USES     reject
+-- USES     reject note_changed
 
 local listed = redis.call('HEXISTS', groups, name) == 1
 if only == (listed and 'unlisted' or 'listed') then return 0 end
@@ -15,4 +15,5 @@ if not listed and redis.call('HLEN', groups) >= groups_max then
   return reject('POLICY_VIOLATION', 'groups_max (' .. groups_max .. ') groups exist already')
 end
 redis.call('HSET', groups, name, summary)
+note_changed(changed, name)
 return 1

@@ -360,9 +360,8 @@ class Recovery:
                 return
             stored = await self._storage.run(script("tier_restore_offsets"), (key,), words)
             found.offsets += stored
-            await self._storage.run(
-                script("store_group_summary"), (self._keys.groups,), (group, summary(None), "unlisted", most)
-            )
+            names = (self._keys.groups, self._keys.changed_groups)
+            await self._storage.run(script("store_group_summary"), names, (group, summary(None), "unlisted", most))
 
         groups = [each for each in self._snapshot.groups.items() if each[1]]  # share groups have no offsets there
         most = max(self._settings.groups_max, len(groups))

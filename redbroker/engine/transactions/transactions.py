@@ -30,6 +30,7 @@ import orjson
 from redbroker.background import Tasks, stop
 from redbroker.backoff import Backoff
 from redbroker.engine.cluster.creators import Creators
+from redbroker.engine.cluster.list_copy import ListCopy
 from redbroker.engine.groups.errors import STORAGE_ERRORS
 from redbroker.engine.keys import MetaKeys, TransactionKeys
 from redbroker.engine.scripts import script
@@ -140,7 +141,8 @@ class Transactions:
         self._storing: asyncio.Task[None] | None = None
         self._finishing = Tasks()
         self._listed: dict[str, int] = {}
-        self._listed_hash = 0
+        self._ids = ListCopy(storage, keys.transactional_ids, keys.changed_ids, keys.workers)
+        self._listed_from: dict[str, bytes] | None = None
         self.ended = {"committed": 0, "aborted": 0, "timed out": 0}
         """For metrics: the transactions that this process has ended."""
         self.maintained: Collection[str] = ()
@@ -444,7 +446,7 @@ class Transactions:
                 raise KafkaError(
                     ErrorCode.POLICY_VIOLATION, f"transactional_ids_max ({most}) transactional ids exist already."
                 )
-            await self._storage.call(key, "HSET", key, name, b" ".join([b"%d" % timeout_ms, *later]))
+            await self._ids.store(name, b" ".join([b"%d" % timeout_ms, *later]))
             return listed is None
 
         await self._creators.create(name, store)
@@ -455,14 +457,12 @@ class Transactions:
         If it has not changed, this returns the same object. The ids that this process knows are added if they are
         missing but still exist: Redis may have lost the list.
         """
-        reply = await self._storage.call(self._ids_key, "HGETALL", self._ids_key)
-        if (hashed := hash(tuple(reply))) != self._listed_hash:
+        if (entries := await self._ids.read()) is not self._listed_from:
             listed: dict[str, int] = {}
-            for some in portions(reply, LISTED_AT_ONCE):
-                timeouts = (int(each.partition(b" ")[0]) for each in some[1::2])
-                listed.update(zip(map(bytes.decode, some[::2]), timeouts, strict=True))
+            for some in portions([*entries], LISTED_AT_ONCE):
+                listed.update((name, int(entries[name].partition(b" ")[0])) for name in some)
                 await asyncio.sleep(0)
-            self._listed, self._listed_hash = listed, hashed
+            self._listed, self._listed_from = listed, entries
         for name in self.cached().keys() - self._listed.keys():
             known = await self.get(name)
             if known is not None:
@@ -481,7 +481,7 @@ class Transactions:
     async def remove_from_list(self, name: str) -> None:
         """Remove a transactional id that has expired."""
         self._creators.forget(name)
-        await self._storage.call(self._ids_key, "HDEL", self._ids_key, name)
+        await self._ids.remove(name)
 
     def cached(self) -> dict[str, int]:
         """The transactional ids that this process has used, with the time-out of each."""
