@@ -121,7 +121,12 @@ class InnerLimits:
         ge=200,
         description="If a compacting worker stops responding for this long, another worker restarts its compaction.",
     )
-    memory_check_ms: int = field(500, ge=20, description="How often the memory of each Redis master is checked.")
+    memory_check_ms: int = field(
+        500,
+        ge=20,
+        description="How often the memory of each Redis master is checked. More than 100 workers check less often"
+        " while all masters have much free memory.",
+    )
     throttle_ms_max: int = field(1_000, ge=0, description="Maximum throttle time in a Produce response.")
 
     # --- consumer groups: the consumer protocol (KIP-848) -----------------------------------------------------

@@ -142,6 +142,7 @@ async def assemble(
     lifetime.at_end(log.close)
     workers = Workers(storage, keys, settings, gone=log.worker_gone)
     workers.losses = lambda: topics.losses
+    pressure.workers = lambda: len(workers.live())
     shares = Shares(storage, log, announcements, settings, durability.copies)
     groups = Groups(storage, announcements, settings, durability, topics, shares)
     lifetime.at_end(groups.close)

@@ -10,12 +10,16 @@ Redis, until it is at this share again (engine/tier/).
 The used memory is what Redis compares to `maxmemory`: without the buffers for replicas and the append-only file. A
 master without `maxmemory` never has a limit. A level ends only when the share is `MARGIN` below the point where it
 began, so that it does not change all the time.
+
+Each worker checks each master. With hundreds of workers, they do so less often while no master can fill up meanwhile.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from redbroker.engine.storage import parse_info
@@ -32,6 +36,11 @@ MARGIN = 0.01
 RELIEF_SHARE = 0.1
 RELIEF_BYTES_MIN = 2 * 1024 * 1024
 """Retention by size is exact to 64 batches or 1 MiB."""
+WORKERS_FEW = 100
+CHECKS_PER_S = 200
+"""How often all workers together check a master that has much free memory."""
+FILL_BYTES_PER_S = 1 << 30
+"""More than a master can store."""
 
 
 class Pressure:
@@ -47,6 +56,9 @@ class Pressure:
         self.filling = asyncio.Event()
         """Set while a master is above the share from which records in the bucket leave Redis."""
         self._excess: dict[str, int] = {}  # the bytes above this share, by address
+        self._room = 0.0  # the fewest bytes that a master has below this share
+        self.workers: Callable[[], int] = lambda: 0
+        """The number of live workers."""
 
     @property
     def active(self) -> bool:
@@ -87,10 +99,16 @@ class Pressure:
         address = str(self._storage.master_of(key))
         self._excess[address] = max(0, self._excess.get(address, 0) - nbytes)
 
+    @property
+    def pause_s(self) -> float:
+        """The time until the next check: `memory_check_ms`, or more in a large cluster."""
+        allowed_s = min(self.workers() / CHECKS_PER_S, self._room / FILL_BYTES_PER_S)
+        return max(self._settings.memory_check_ms / 1000, allowed_s if self.workers() > WORKERS_FEW else 0)
+
     async def run(self) -> None:
-        """Check the memory every `memory_check_ms`. Never returns."""
+        """Check the memory again and again. Never returns."""
         while True:
-            await asyncio.sleep(self._settings.memory_check_ms / 1000)
+            await asyncio.sleep(self.pause_s)
             await self.check()
 
     async def check(self) -> None:
@@ -113,6 +131,8 @@ class Pressure:
                 )  # fmt: skip
         self.shares, self.levels = shares, levels
         relief = self._settings.memory_throttle_share - RELIEF_SHARE
+        rooms = ((relief - share) * limits.get(address, 0) for address, share in shares.items())
+        self._room = min(rooms, default=math.inf)
         self._excess = {
             address: round((share - relief) * limits.get(address, 0))
             for address, share in shares.items()

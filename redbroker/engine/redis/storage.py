@@ -126,6 +126,7 @@ class RedisStorage:
         self._loop = asyncio.get_running_loop()
         self._nodes: dict[Address, Node] = {}
         self._owners: list[Node] = []  # by slot
+        self._slots: dict[str, int] = {}  # computed from `_owners`; empty after they have changed
         self._refreshed_owners: list[Node] = []  # at the last refresh; MOVED changes `_owners` in between
         self._routes: list[Route] = []
         self._acked_routes: list[Route] = []
@@ -303,8 +304,10 @@ class RedisStorage:
 
     def slots(self) -> dict[str, int]:
         """One slot of each master, by the master's address."""
-        slots = {node: slot for slot, node in enumerate(self._owners)}
-        return {str(node.address): slot for node, slot in slots.items()}
+        if not self._slots:
+            slots = {node: slot for slot, node in enumerate(self._owners)}
+            self._slots = {str(node.address): slot for node, slot in slots.items()}
+        return dict(self._slots)
 
     def _send(self, slot: int, arguments: Iterable[Argument], fail_fast: bool = False) -> Command:
         command = FailFastCommand(loop=self._loop) if fail_fast else Command(loop=self._loop)
@@ -387,7 +390,7 @@ class RedisStorage:
             self.refresh_soon()
             self.retry(pipeline, command, TRANSIENT_PAUSE_S)
         elif text.startswith("MOVED"):
-            self._owners[slot] = self._node(address)
+            self._owners[slot], self._slots = self._node(address), {}
             self.refresh_soon()
             self.retry(pipeline, command)
         elif isinstance(self._routes_for(command)[slot], RetryQueue):
@@ -515,6 +518,7 @@ class RedisStorage:
                 node.set_replicas(master.named_replicas)
             for start, end in master.ranges:
                 self._owners[start : end + 1] = [node] * (end + 1 - start)
+        self._slots = {}
         self._routes[:] = _new_routes(self._routes, [node.pipeline for node in self._owners])
         self._acked_routes[:] = _new_routes(self._acked_routes, [node.acked for node in self._owners])
         serving = set(self._owners)

@@ -143,3 +143,19 @@ async def test_an_unreachable_master_keeps_its_level_and_does_not_delay_the_othe
                 other.command("CONFIG", "SET", "maxmemory", 0)
                 await pressure.check()
                 assert pressure.levels == {hanging.address: 2}
+
+
+async def test_many_workers_check_less_often_until_a_master_could_fill_up(full: Server) -> None:
+    async with Engine.open(Settings(storage_url=full.url)) as engine:
+
+        async def pause_s(maxmemory: str) -> float:
+            full.command("CONFIG", "SET", "maxmemory", maxmemory)
+            await engine.pressure.check()
+            return round(engine.pressure.pause_s, 1)
+
+        assert await pause_s("64gb") == 0.5
+        registered = ((n, b'{"id": %d, "host": "127.0.0.1", "port": %d}' % (n, n)) for n in range(1_000))
+        full.command("HSET", "rb:{meta}:workers", *(word for each in registered for word in each))
+        full.command("HSET", "rb:{meta}:versions", "workers", 1)
+        await engine.workers.refresh()
+        assert [await pause_s(each) for each in ("64gb", "0", "4gb", "100mb", "1000")] == [5, 5, 3, 0.5, 0.5]
