@@ -1,0 +1,205 @@
+"""Runs one real worker, and then one app, in a large cluster, and prints what each step costs.
+
+The masters, topics, groups and transactional ids are real. The other workers are only registered, and never time out.
+The commands of the worker are recorded and replayed. Their cost for the masters is multiplied by the number of workers.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import logging
+import multiprocessing
+import os
+import struct
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from statistics import fmean
+
+import orjson
+import uvloop
+
+from bench.contenders import valkey_binary
+from bench.frames import compact, flexible_request
+from bench.scale.masters import Master, cluster
+from bench.servers import resident_megabytes
+from redbroker.broker.listeners import listeners_of
+from redbroker.broker.server import serving
+from redbroker.broker.shared_settings import shared_settings
+from redbroker.config import Settings
+from redbroker.engine import Engine
+from redbroker.engine.cluster.features import ANNOUNCED
+from redbroker.engine.cluster.workers import NODES_MAX
+from redbroker.engine.groups.offsets import Commit
+from redbroker.engine.keys import MetaKeys
+from redbroker.engine.scripts import script
+from redbroker.types import portions
+
+TOPIC_PARTITIONS = 100
+AT_ONCE = 100
+TURN_S = 0.005
+IDLE_TURN_S = 0.05
+SETTLE_S = 2.0
+"""Maintenance follows a change of the workers within this time."""
+OF_OTHERS = {script("register_worker").sha, script("deregister_worker").sha}
+ROW = "{:<34}{:>9}{:>10} |{:>9}{:>10}{:>9} |{:>9}{:>10}{:>9}"
+
+
+class Simulation:
+    """A cluster, and the steps of one process in it."""
+
+    def __init__(self, masters: list[Master], sizes: argparse.Namespace) -> None:
+        self._masters, self._sizes = masters, sizes
+        self._settings = Settings(
+            storage_url=f"redis://127.0.0.1:{masters[0].port}", port=0, http_port=None,
+            worker_timeout_ms=3_600_000, storage_timeout_ms=120_000,
+        )  # fmt: skip
+        self._keys = MetaKeys(self._settings.key_prefix)
+
+    async def fill(self) -> None:
+        """Store the topics, groups, transactional ids and other workers."""
+        sizes = self._sizes
+        async with Engine.open(self._settings) as engine:
+            await each_of(range(1, sizes.workers), lambda number: self._register(engine, number))
+            for number in range(max(1, sizes.partitions // TOPIC_PARTITIONS)):
+                await engine.topics.create(f"topic-{number}", TOPIC_PARTITIONS)
+            commits = [Commit("topic-0", 0, 0)]
+            await each_of(range(sizes.groups), lambda number: engine.offsets.commit(f"group-{number}", commits))
+            await each_of(range(sizes.ids), lambda number: engine.transactions.init_producer(f"id-{number}", 60_000))
+
+    async def worker(self) -> None:
+        """Measure a worker."""
+        async with Engine.open(self._settings) as engine, serving(engine, self._settings) as server:
+            async with self._step("start, first round of retention", engine):
+                await asyncio.gather(engine.janitor.trim(), asyncio.sleep(SETTLE_S))
+            await self._idle("idle worker, per second", engine)
+            async with self._step("round of retention", engine):
+                await engine.janitor.trim()
+            async with self._step("scrape of metrics", engine):
+                await server.exporter.text()
+            for name in ("Metadata, one topic", "Metadata, all topics, first", "Metadata, all topics, again"):
+                async with self._step(name, engine, replay=False):
+                    await metadata(server.port, "topic-0" if "one" in name else None)
+            for name, change in (("a worker leaves", self._deregister), ("a worker joins", self._register)):
+                live = engine.workers.live()
+                async with self._step(name, engine, change=change):
+                    while engine.workers.live() is live:  # noqa: ASYNC110 - there is no event for this
+                        await asyncio.sleep(TURN_S)
+                async with self._step("  then maintenance and retention", engine, replay=False):
+                    await asyncio.gather(engine.janitor.trim(), asyncio.sleep(SETTLE_S))
+            async with self._step("Metadata, all topics, after that", engine, replay=False):
+                await metadata(server.port, None)
+
+    async def app(self) -> None:
+        """Measure a process that uses the SDK."""
+        async with Engine.open(self._settings) as engine:
+            await asyncio.sleep(SETTLE_S)
+            await self._idle("idle app, per second", engine)
+
+    async def _idle(self, name: str, engine: Engine) -> None:
+        megabytes, connections = resident_megabytes(os.getpid()), len(os.listdir("/proc/self/fd"))
+        async with self._step(name, engine, per=self._sizes.idle_seconds):
+            await asyncio.sleep(self._sizes.idle_seconds)
+        print(f"  it has {megabytes:.0f} MB and {connections} open files")
+
+    @contextlib.asynccontextmanager
+    async def _step(
+        self, name: str, engine: Engine, *, per: float = 1, replay: bool = True,
+        change: Callable[[Engine, int], Awaitable[object]] | None = None,
+    ) -> AsyncIterator[None]:  # fmt: skip
+        """Print what the block costs this process, and what it would cost the masters if all workers did it.
+
+        `change` is what another worker does first.
+        """
+        first_port = engine.storage.master_of(self._keys.workers).port
+        masters = [each for each in self._masters if replay and (change is None or each.port == first_port)]
+        for master in masters:
+            master.record()
+        turns = [0.0]
+        watching = asyncio.create_task(watch(turns, TURN_S if per == 1 else IDLE_TURN_S))
+        await asyncio.sleep(0)
+        began_s = time.process_time()
+        if change is not None:
+            await change(engine, 1)
+        yield
+        cpu_s = time.process_time() - began_s
+        await asyncio.sleep(2 * TURN_S)
+        watching.cancel()
+        for master in masters:
+            master.mark_end()
+        cells = [f"{1000 * cpu_s / per:.1f}", f"{1000 * max(turns):.0f}"]
+        loads = await asyncio.to_thread(lambda: {master.port: master.replay(OF_OTHERS) for master in masters})
+        first = loads.pop(first_port, None)
+        for some in ([first] if first else [], [*loads.values()]):
+            totals = [fmean(each) * self._sizes.workers / per for each in zip(*some, strict=True)]
+            cells += [f"{totals[0]:.0f}", f"{totals[1] / 1e6:.1f}", f"{1000 * totals[2]:.0f}"] if some else [""] * 3
+        print(ROW.format(name, *cells), flush=True)
+
+    def _register(self, engine: Engine, number: int) -> Awaitable[object]:
+        keys, host, listeners = self._keys, f"worker-{number}.invalid", listeners_of(self._settings)
+        names = (keys.workers, keys.nodes, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent)
+        described = ([(listeners[0].name, host, 9092)], shared_settings(self._settings, listeners), dict(ANNOUNCED))
+        arguments = (host, 9092, "", number, NODES_MAX, *map(orjson.dumps, described))
+        return engine.storage.run(script("register_worker"), names, arguments)
+
+    def _deregister(self, engine: Engine, number: int) -> Awaitable[object]:
+        keys, address = self._keys, f"worker-{number}.invalid:9092"
+        names = (keys.workers, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent)
+        node_id = next(each.node_id for each in engine.workers.live() if str(each) == address)
+        return engine.storage.run(script("deregister_worker"), names, (node_id, number, address))
+
+
+async def each_of(numbers: Iterable[int], call: Callable[[int], Awaitable[object]]) -> None:
+    """Call for each number, `AT_ONCE` at a time."""
+    for some in portions([*numbers], AT_ONCE):
+        await asyncio.gather(*map(call, some))
+
+
+async def watch(turns: list[float], pause_s: float) -> None:
+    """Note the longest CPU time for which the event loop runs no other task."""
+    while True:
+        began_s = time.process_time()
+        await asyncio.sleep(pause_s)
+        turns[0] = max(turns[0], time.process_time() - began_s)
+
+
+async def metadata(port: int, topic: str | None) -> None:
+    """Send a Metadata request of version 12, and read the response. None means all topics."""
+    topics = b"\x00" if topic is None else b"\x02" + bytes(16) + compact(topic.encode()) + b"\x00"
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    with contextlib.closing(writer):
+        writer.write(flexible_request(3, 12, topics + b"\x00\x00"))
+        (size,) = struct.unpack(">i", await reader.readexactly(4))
+        await reader.readexactly(size)
+
+
+def main() -> None:
+    """Run each part in a process of its own, so that its memory can be measured."""
+    parser = argparse.ArgumentParser(prog="python -m bench.scale", description=__doc__)
+    for name, default in (
+        ("masters", 100), ("workers", 1_000), ("partitions", 100_000), ("groups", 10_000), ("ids", 10_000),
+        ("idle-seconds", 20),
+    ):  # fmt: skip
+        parser.add_argument(f"--{name}", type=int, default=default, help=f"default: {default}")
+    sizes = parser.parse_args()
+    if min(sizes.masters, sizes.workers - 1, sizes.idle_seconds) < 1:
+        parser.error("it needs at least 1 master, 2 workers and 1 idle second")
+    logging.basicConfig(level=logging.ERROR)
+    binary = valkey_binary()
+    if binary is None:
+        parser.error("Valkey is not installed. fix: run `make .venv/.bench`")
+    with cluster(binary, sizes.masters) as masters:
+        simulation = Simulation(masters, sizes)
+        print(f"{'':<34}{'one process':>19} |{'master with metadata':>28} |{'other master':>28}")
+        print(ROW.format("", "CPU ms", "stall ms", *("commands", "MB sent", "CPU ms") * 2), flush=True)
+        for part in (simulation.fill, simulation.worker, simulation.app):
+            process = multiprocessing.get_context("fork").Process(target=lambda part=part: uvloop.run(part()))
+            process.start()
+            process.join()
+            if process.exitcode:
+                raise SystemExit(process.exitcode)
+
+
+if __name__ == "__main__":
+    main()

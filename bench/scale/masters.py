@@ -1,0 +1,142 @@
+"""A Redis Cluster of real masters, and what the commands of one process cost them."""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import math
+import re
+import socket
+import tempfile
+import time
+from collections.abc import Iterator, Set
+from pathlib import Path
+from typing import NamedTuple
+
+import hiredis
+import redis
+
+from bench.servers import START_SECONDS_MAX, Server, ServerError, ask_ping
+from redbroker.engine.slots import SLOTS
+
+REPLAYED_MIN = 200
+"""Commands are replayed several times if there are fewer."""
+WORD = re.compile(rb'"((?:[^"\\]|\\.)*)"')
+END = "end-of-recording"
+
+
+class Load(NamedTuple):
+    """What a master has done for one process."""
+
+    commands: float
+    reply_bytes: float
+    cpu_s: float
+
+
+class Master:
+    """One server of the cluster."""
+
+    def __init__(self, binary: str, port: int, bus_port: int, nodes: Path) -> None:
+        self.port = port
+        options = ["--bind", "127.0.0.1", "--port", str(port), "--save", "", "--maxmemory", "8gb"]
+        options += ["--cluster-enabled", "yes", "--cluster-port", str(bus_port), "--cluster-config-file", str(nodes)]
+        options += ["--cluster-node-timeout", "3600000", "--hz", "1"]  # few pings: all share one machine
+        self.server = Server([binary, *options])
+        self.client = redis.Redis("127.0.0.1", self.port)
+        self._monitor: socket.socket | None = None
+
+    def record(self) -> None:
+        """Begin to record the commands of clients."""
+        self._monitor = socket.create_connection(("127.0.0.1", self.port), START_SECONDS_MAX)
+        self._monitor.sendall(b"MONITOR\r\n")
+        self._monitor.recv(len(b"+OK\r\n"))
+
+    def mark_end(self) -> None:
+        """Later commands are not replayed."""
+        self.client.echo(END)
+
+    def replay(self, skipped: Set[bytes]) -> Load:
+        """Send the recorded commands again, each alone, and measure the server. That includes its system calls.
+
+        Commands with one of the `skipped` words are left out.
+        """
+        commands = list(self._recorded({b"SSUBSCRIBE", b"HELLO", b"CLIENT", *skipped}))
+        if not commands:
+            return Load(0, 0, 0)
+        replays = math.ceil(REPLAYED_MIN / len(commands))
+        with socket.create_connection(("127.0.0.1", self.port), START_SECONDS_MAX) as connection:
+            reader, nbytes, began_s = hiredis.Reader(), 0, exact_cpu_seconds(self.server.pid)
+            for command in commands * replays:
+                connection.sendall(command)
+                while reader.gets() is False:
+                    reader.feed(received := receive(connection))
+                    nbytes += len(received)
+            return Load(len(commands), nbytes / replays, (exact_cpu_seconds(self.server.pid) - began_s) / replays)
+
+    def _recorded(self, skipped: Set[bytes]) -> Iterator[bytes]:
+        assert self._monitor is not None
+        with self._monitor, self._monitor.makefile("rb") as lines:
+            for line in lines:
+                source, _, text = line.partition(b"] ")
+                words = [codecs.escape_decode(word)[0] for word in WORD.findall(text)]
+                if words[1:] == [END.encode()]:
+                    return
+                if not source.endswith(b"lua") and skipped.isdisjoint(words):
+                    yield hiredis.pack_command(tuple(words))
+
+
+def exact_cpu_seconds(pid: int) -> float:
+    """The CPU time of the main thread of a process."""
+    time.sleep(0.002)  # Linux updates it when the process sleeps
+    return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e9
+
+
+def receive(connection: socket.socket) -> bytes:
+    """The next bytes from a server."""
+    if received := connection.recv(1 << 20):
+        return received
+    raise ServerError("A server has closed the connection.")
+
+
+@contextlib.contextmanager
+def cluster(binary: str, count: int) -> Iterator[list[Master]]:
+    """Run masters with equal shares of the slots, without replicas. Master N has the Nth share."""
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="redbroker-bench-")))
+        ports = [(stack.enter_context(reserved_port()), stack.enter_context(reserved_port())) for _ in range(count)]
+        masters: list[Master] = []
+        for own in range(count):  # with CLUSTER MEET, 100 masters need many minutes
+            lines = [
+                f"{number + 1:040x} 127.0.0.1:{port}@{bus_port},,shard-id={number + 1:040x}"
+                f" {'myself,' * (number == own)}master - 0 0 {number + 1}"
+                f" connected {SLOTS * number // count}-{SLOTS * (number + 1) // count - 1}\n"
+                for number, (port, bus_port) in enumerate(ports)
+            ]
+            nodes = folder / f"{own}.conf"
+            nodes.write_text("".join(lines) + f"vars currentEpoch {count} lastVoteEpoch 0\n")
+            masters.append(master := Master(binary, *ports[own], nodes))
+            stack.enter_context(contextlib.closing(master.server))
+            stack.callback(master.server.process.kill)
+        for master in masters:
+            master.server.wait_until(master.port, ask_ping)
+        end_s = time.monotonic() + START_SECONDS_MAX
+        for master in masters:
+            while b"cluster_state:ok" not in master.client.execute_command("CLUSTER", "INFO"):
+                if time.monotonic() > end_s:
+                    raise ServerError(f"{count} masters did not form a cluster. fix: use fewer, with --masters")
+                time.sleep(0.1)
+        try:
+            yield masters
+        finally:
+            for server in (master.server for master in masters):
+                if server.process.poll() is not None:
+                    raise ServerError(f"A master ended with {server.process.returncode}: {server.last_lines()}")
+
+
+@contextlib.contextmanager
+def reserved_port() -> Iterator[int]:
+    """A port on which a server can listen, and that no connection between the masters takes."""
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", 0))
+        yield holder.getsockname()[1]
