@@ -80,6 +80,8 @@ class Matches:
 
     def of(self, patterns: Collection[str], catalogue: Catalogue) -> dict[str, tuple[str, ...]]:
         """The sorted names that each pattern matches."""
+        if not patterns:
+            return {}
         names, found = self._last  # read together: event loops in other threads may have other topics
         if names != catalogue.keys() or len(found) > PATTERNS_MAX:
             names, found = self._last = frozenset(catalogue), {}

@@ -74,3 +74,10 @@ def test_a_search_of_a_principal_finds_only_visible_topics() -> None:
     # A process that does not know the rights keeps what a worker has found.
     assert resolve([], searches[:1], CATALOGUE, None, matches)[1] == matches
     assert resolve([], searches[:1], CATALOGUE)[1] == {searches[0]: ()}
+
+
+def test_names_alone_need_no_loop_over_all_topics() -> None:
+    class NoLoops(dict[str, Topic]):
+        __iter__ = keys = items = None  # type: ignore[assignment]
+
+    assert resolve(["a"], [""], NoLoops(CATALOGUE)) == ({"a": Known(UUID(int=1).hex, 1)}, {})
