@@ -124,6 +124,7 @@ class AclAuthorizer(Authorizer):
         self._engine = engine
         self._super_users = frozenset(super_users)
         self._acls: dict[str, AclBinding | None] = {}  # by their text in Redis; None: malformed
+        self._reloads = engine.security.reloads  # the last one that `rules` has
         self._allowed: set[tuple[str, str, Right, str]] = set()
         self._describable: dict[tuple[str, tuple[str, ...]], tuple[str, ...]] = {}
         engine.security.on_change.append(self._reload)
@@ -172,15 +173,20 @@ class AclAuthorizer(Authorizer):
 
     def _reload(self) -> None:
         """Use the current ACLs. Consumer groups then match their patterns again."""
-        known, texts = self._acls, self._engine.security.acls.keys()
-        if self.version and known.keys() == texts:
+        security, known = self._engine.security, self._acls
+        changed = security.changed_acls
+        if changed is None or security.reloads != self._reloads + 1:
+            changed = known.keys() ^ security.acls.keys()
+        self._reloads = security.reloads
+        gone = [known.pop(text) for text in changed if text in known and text not in security.acls]
+        new = unpack_acls(text for text in changed if text in security.acls and text not in known)
+        if self.version and not gone and not new:
             return  # only users or quotas have changed
-        new = unpack_acls(texts - known.keys())
         for text, acl in new.items():
             if acl is None:
                 log.error("An ACL in Redis is malformed and has no effect: %r. Was it added by a newer version?", text)
-        self._acls = {text: acl for text, acl in known.items() if text in texts} | new
-        self.rules.replace(frozenset(filter(None, self._acls.values())))
+        known.update(new)
+        self.rules.change(filter(None, gone), filter(None, new.values()))
         self.version += 1
         self._describable.clear()
         self._allowed.clear()

@@ -203,6 +203,7 @@ Security: rb-security:{meta}:…, in the same slot, but without a match for the 
     quotas         hash     <quota>:<JSON of an entity> -> value, see security/quotas.py
     secret         string   32 random bytes in hex, the same for all workers
     versions       hash     `security`: the time of the last change, always growing
+    journal        zset     which fields the latest changes have set or removed, see lua/change_security.lua
     unlogged, taken         as above, for changes of users, ACLs and quotas
     audit_security, audit_clients, audit_commands, audit_offsets, audit_denied, audit_logins, audit_allowed
                    stream   the parts of the audit log that the console shows, see cluster/stored_audit.py:
@@ -458,7 +459,7 @@ class SecurityKeys:
 
     __slots__ = (
         "acls", "audit_allowed", "audit_clients", "audit_commands", "audit_denied", "audit_logins", "audit_offsets",
-        "audit_security", "audit_writers", "quotas", "secret", "taken", "unlogged", "users", "versions",
+        "audit_security", "audit_writers", "journal", "quotas", "secret", "taken", "unlogged", "users", "versions",
     )  # fmt: skip
 
     def __init__(self, prefix: str) -> None:
@@ -467,6 +468,7 @@ class SecurityKeys:
         self.acls = f"{stem}acls".encode()
         self.quotas = f"{stem}quotas".encode()
         self.secret = f"{stem}secret".encode()
+        self.journal = f"{stem}journal".encode()
         self.audit_security = f"{stem}audit_security".encode()
         self.audit_clients = f"{stem}audit_clients".encode()
         self.audit_commands = f"{stem}audit_commands".encode()

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import itertools
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -268,25 +269,39 @@ class AclRules:
     """
 
     def __init__(self, acls: Iterable[AclBinding] = (), *, open_by_default: bool = False) -> None:
-        self.acls: frozenset[AclBinding] = frozenset()
+        self._acls: Counter[AclBinding] = Counter()  # two texts in Redis can mean the same ACL
+        self._snapshot: frozenset[AclBinding] | None = None
         self.open_by_default = open_by_default
         self._rules: dict[Key, Patterns] = {}
         self._clients: dict[Key, list[tuple[Key, Patterns]]] = {}
         self._counts = {each: Patterns() for each in ResourceType}
-        self.replace(frozenset(acls))
+        self.change((), acls)
 
-    def replace(self, acls: frozenset[AclBinding]) -> None:
-        """Use these ACLs from now on. Only the difference costs time."""
+    @property
+    def acls(self) -> frozenset[AclBinding]:
+        """All ACLs. Later changes do not affect the result."""
+        if self._snapshot is None:
+            self._snapshot = frozenset(self._acls)
+        return self._snapshot
+
+    def change(self, removed: Iterable[AclBinding], added: Iterable[AclBinding]) -> None:
+        """Remove ACLs that were added before, and add others."""
         self._clients.clear()
-        for changed, sign in ((self.acls - acls, -1), (acls - self.acls, 1)):
-            for kind, pattern_type, name, principal, host, operation, permission in changed:
+        self._snapshot = None
+        for changed, sign in ((removed, -1), (added, 1)):
+            for acl in changed:
+                self._acls[acl] += sign
+                if not self._acls[acl]:
+                    del self._acls[acl]
+                elif sign < 0 or self._acls[acl] > 1:
+                    continue
+                kind, pattern_type, name, principal, host, operation, permission = acl
                 key = kind, principal, normal_address(host)
                 rules = self._rules.setdefault(key, Patterns())
                 rules.add(pattern_type, name, sign * unit(operation, permission))
                 if not (rules.literals or rules.prefixes):
                     del self._rules[key]
                 self._counts[kind].add(pattern_type, name, sign)
-        self.acls = acls
 
     def allows(self, principal: str, host: str, operation: Operation, kind: ResourceType, name: str) -> bool:
         """Return True if the principal may do this with the resource, when it connects from this address."""

@@ -72,7 +72,9 @@ def test_the_index_decides_like_a_search_through_all_acls(
     principal: str, host: str, operation: Operation, name: str,
 ) -> None:  # fmt: skip
     rules = AclRules(before, open_by_default=open_by_default)
-    rules.replace(acls)
+    rules.change((), acls)  # some are there twice
+    rules.change(before, ())
+    assert rules.acls == acls
     asked = principal, host, operation, TOPIC
     assert rules.allows(*asked, name) == naive(acls, open_by_default, *asked, name)
     names = {*(acl.name for acl in acls), *(acl.name + "~" for acl in acls), "~"} - {"*"}

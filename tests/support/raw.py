@@ -89,6 +89,7 @@ class RawSecurity:
         self.quotas: dict[str, bytes] = {}
         self.secret = bytes(32)
         self.on_change: list[Any] = []
+        self.reloads, self.changed_acls = 0, None
 
     async def load(self) -> None:
         """Find no change."""

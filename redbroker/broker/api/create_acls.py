@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any
 
 from redbroker.broker.api import api
-from redbroker.broker.api.describe_acls import current_acls
+from redbroker.broker.api.describe_acls import current_rules
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.errors import ErrorCode, KafkaError
@@ -44,7 +44,7 @@ Response, Result = API.Response, API.response.struct("results")
 
 @API
 async def create_acls(request: Any, ctx: RequestContext) -> Any:
-    await current_acls(ctx)
+    await current_rules(ctx)
     acls = [parsed(each) for each in request.creations]
     created = {each for each in acls if isinstance(each, AclBinding)}
     await ctx.change_security(acls={acl.pack(): "" for acl in sorted(created)})

@@ -12,7 +12,7 @@ from typing import Any
 import anyio.lowlevel
 
 from redbroker.broker.api import api
-from redbroker.broker.api.describe_acls import current_acls, filter_of
+from redbroker.broker.api.describe_acls import current_rules, filter_of
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.errors import ErrorCode, KafkaError
@@ -62,7 +62,7 @@ MATCHES_MAX = 100_000
 
 @API
 async def delete_acls(request: Any, ctx: RequestContext) -> Any:
-    acls = await current_acls(ctx)
+    acls = (await current_rules(ctx)).acls
     results, matches = [], 0
     removed: set[AclBinding] = set()
     for each in request.filters:

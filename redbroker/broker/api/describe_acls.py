@@ -15,7 +15,7 @@ from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.errors import ErrorCode, KafkaError
-from redbroker.security.acls import AclBinding, AclFilter, Operation, PatternType, Permission, ResourceType
+from redbroker.security.acls import AclFilter, AclRules, Operation, PatternType, Permission, ResourceType
 
 API = api(
     key=29,
@@ -54,7 +54,7 @@ AclResult = API.response.struct("resources.acls")
 
 @API
 async def describe_acls(request: Any, ctx: RequestContext) -> Any:
-    acls = await current_acls(ctx)
+    acls = (await current_rules(ctx)).acls
     wanted = filter_of(request)
     resources: dict[tuple[int, str, int], list[Any]] = {}
     for acl in sorted(filter(wanted.matches, acls)) if wanted else ():
@@ -63,14 +63,14 @@ async def describe_acls(request: Any, ctx: RequestContext) -> Any:
     return Response(resources=[ResourceResult(*resource, acls=entries) for resource, entries in resources.items()])
 
 
-async def current_acls(ctx: RequestContext) -> frozenset[AclBinding]:
+async def current_rules(ctx: RequestContext) -> AclRules:
     """Return all ACLs, with the changes of other workers. Raise SECURITY_DISABLED if there is no authorizer."""
     rules = ctx.broker.authorizer.rules
     if rules is None:
         raise KafkaError(ErrorCode.SECURITY_DISABLED, "No Authorizer is configured. To use ACLs, set acls = true.")
     with contextlib.suppress(KafkaError):  # while Redis is unreachable, the last known ones stay in use
         await ctx.engine.security.load()
-    return rules.acls
+    return rules
 
 
 def filter_of(wanted: Any) -> AclFilter | None:

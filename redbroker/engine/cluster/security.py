@@ -2,7 +2,7 @@
 
 Redis stores them in three hashes, and one script makes each change. Every worker caches all of them, so a right is
 checked without a call to Redis. It reloads them like the topics: after a notification, and every `metadata_refresh_ms`.
-While Redis is unreachable, the last known ones stay in use.
+A reload reads only what has changed. While Redis is unreachable, the last known ones stay in use.
 
 The keys begin with `<key_prefix>-security`, so that the Redis user of an app needs no right to read them.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import anyio
@@ -52,31 +52,43 @@ class Security:
         self._settings, self._durability, self._changes = settings, durability, changes
         self._unlogged = Unlogged(storage, keys)
         self.users: Mapping[str, bytes] = {}
-        self.acls: Mapping[str, bytes] = {}
+        self.acls: dict[str, bytes] = {}
+        """Reloads change it in place, and replace the other two."""
         self.quotas: Mapping[str, bytes] = {}
         self.secret = secrets.token_bytes(SECRET_BYTES)
         """The same in all workers as soon as there is a user."""
         self.on_change: list[Callable[[], None]] = []
         """Called after each reload that found a change."""
-        self._read_version = b""
+        self.reloads = 0
+        """The number of these reloads."""
+        self.changed_acls: Collection[str] | None = None
+        """The ACLs that the last one may have added or removed; None: any."""
+        self._position = b""
         self._changed = anyio.Event()
         self._loading = anyio.Lock()
 
     async def load(self) -> None:
-        """Read everything if it has changed."""
+        """Read what has changed."""
         keys = self._keys
         async with self._loading:
             reply = await self._storage.run(
                 script("load_security"),
-                (keys.users, keys.acls, keys.quotas, keys.secret, keys.versions),
-                (self._read_version,),
+                (keys.users, keys.acls, keys.quotas, keys.secret, keys.versions, keys.journal),
+                (self._position,),
             )
             if len(reply) == 1:
                 return
-            self._read_version = bytes(reply[0])
-            self.users, self.acls, self.quotas = map(parse_hash, reply[1:4])
-            if reply[4]:
-                self.secret = bytes.fromhex(reply[4].decode())
+            position, complete, users, acls, quotas, secret = reply
+            if complete:
+                self.users, self.acls, self.quotas = map(parse_hash, (users, acls, quotas))
+            else:
+                self.users = apply_changes(dict(self.users), users) if users else self.users
+                self.quotas = apply_changes(dict(self.quotas), quotas) if quotas else self.quotas
+                apply_changes(self.acls, acls)
+            self.changed_acls = None if complete else {field.decode() for field in acls[::2]}
+            self._position, self.reloads = bytes(position), self.reloads + 1
+            if secret:
+                self.secret = bytes.fromhex(secret.decode())
         for function in self.on_change:
             function()
 
@@ -85,11 +97,12 @@ class Security:
     ) -> None:
         """Set and remove fields, all or none. Afterwards, this process uses the change. Raises POLICY_VIOLATION."""
         keys = self._keys
+        hashes = keys.users, keys.acls, keys.quotas
         tables = {"users": users, "acls": acls, "quotas": quotas}
         await self._durability.write(
             self._storage,
             "change_security",
-            (keys.users, keys.acls, keys.quotas, keys.secret, keys.versions, self._meta_keys.changes, keys.unlogged),
+            (*hashes, keys.secret, keys.versions, self._meta_keys.changes, keys.unlogged, keys.journal),
             (
                 orjson.dumps({name: fields for name, fields in tables.items() if fields}),
                 secrets.token_hex(SECRET_BYTES),
@@ -127,3 +140,13 @@ class Security:
                 await self.load()
             except KafkaError as error:
                 log.debug("Users, ACLs and quotas could not be reloaded. The last known ones stay in use: %s", error)
+
+
+def apply_changes(table: dict[str, bytes], changes: Sequence[Any]) -> dict[str, bytes]:
+    """Set and remove the fields that load_security.lua has returned. Returns `table`."""
+    for field, value in zip(changes[::2], changes[1::2], strict=True):
+        if value == 0:
+            table.pop(field.decode(), None)
+        else:
+            table[field.decode()] = bytes(value)
+    return table

@@ -9,11 +9,15 @@
 -- author, the number of the others, and the time. For requests of clients, `author` is empty: the worker has logged
 -- them.
 --
--- KEYS     users acls quotas secret versions changes unlogged
+-- The journal gets a JSON object: table -> its changed fields. It gets an empty text if that would be too long.
+--
+-- KEYS     users acls quotas secret versions changes unlogged journal
 -- ARGV     changes_json new_secret entries_max:int author logged_max:int unlogged_max:int
 -- RETURNS  version
 -- ERRORS   POLICY_VIOLATION
--- USES     clock publish_change reject allow_when_full
+-- USES     clock journal reject allow_when_full
+
+local ENTRY_BYTES_MAX = 2048
 
 allow_when_full(users) -- a quota, or a user without rights, stops who fills Redis
 local tables = {users = users, acls = acls, quotas = quotas}
@@ -27,9 +31,11 @@ for name, fields in pairs(wanted) do
     return reject('POLICY_VIOLATION', string.format('There can be at most %d entries of %s.', entries_max, name))
   end
 end
-local changed, now = 0, string.format('%.0f', clock())
+local changed, now, named = 0, string.format('%.0f', clock()), {}
 for name, fields in pairs(wanted) do
+  named[name] = {}
   for field, value in pairs(fields) do
+    table.insert(named[name], field)
     local before = redis.call('HGET', tables[name], field) or cjson.null
     if value == cjson.null then redis.call('HDEL', tables[name], field)
     else redis.call('HSET', tables[name], field, value) end
@@ -43,4 +49,5 @@ end
 if changed > logged_max then redis.call('RPUSH', unlogged, cjson.encode({author, changed - logged_max, now})) end
 if changed > 0 then redis.call('LTRIM', unlogged, -unlogged_max, -1) end
 redis.call('SET', secret, new_secret, 'NX')
-return publish_change(versions, changes, 'security')
+local entry = cjson.encode(named)
+return publish_in_journal(journal, versions, changes, #entry <= ENTRY_BYTES_MAX and entry or '', 'security')

@@ -1,12 +1,28 @@
 -- load_security: returns the users, ACLs and quotas.
 --
--- If the caller knows this version, only the version is returned. `secret` is empty until the first change.
+-- `known` is the `position` that the caller has read last (lib/journal.lua). If it is the current one, only it is
+-- returned. If the journal has all changes since then, `complete` is 0, and the tables have only the changed fields,
+-- with 0 as the value of a removed one. `secret` is empty until the first change.
 --
--- KEYS     users acls quotas secret versions
+-- KEYS     users acls quotas secret versions journal
 -- ARGV     known
--- RETURNS  version users acls quotas secret
+-- RETURNS  position complete users acls quotas secret
+-- USES     journal
 
-local version = redis.call('HGET', versions, 'security') or '0'
-if version == known then return {version} end
-return {version, redis.call('HGETALL', users), redis.call('HGETALL', acls), redis.call('HGETALL', quotas),
-  redis.call('GET', secret) or ''}
+local position = position_of(journal, redis.call('HGET', versions, 'security') or '0')
+if position == known then return {position} end
+local stored_secret, entries = redis.call('GET', secret) or '', changed_between(journal, known, position)
+if not entries or entries[''] then
+  return {position, 1, redis.call('HGETALL', users), redis.call('HGETALL', acls), redis.call('HGETALL', quotas),
+    stored_secret}
+end
+local tables, found = {users = users, acls = acls, quotas = quotas}, {users = {}, acls = {}, quotas = {}}
+for entry in pairs(entries) do
+  for name, fields in pairs(cjson.decode(entry)) do
+    for _, field in ipairs(found[name] and fields or {}) do -- a later version may have more tables
+      table.insert(found[name], field)
+      table.insert(found[name], redis.call('HGET', tables[name], field) or 0)
+    end
+  end
+end
+return {position, 0, found.users, found.acls, found.quotas, stored_secret}

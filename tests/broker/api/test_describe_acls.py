@@ -115,3 +115,24 @@ async def test_an_acl_of_a_newer_version_has_no_effect(secured: DirectWorker) ->
     assert len(secured.broker.authorizer.rules.acls) == 4  # type: ignore[union-attr]
     with pytest.raises(ValueError, match="9"):
         AclBinding.unpack('[2,9,"orders","User:a","*",3,3]')
+
+
+async def test_a_new_acl_needs_no_loop_over_the_others(secured: DirectWorker) -> None:
+    class NoLoops(dict[str, bytes]):
+        __iter__ = keys = items = None  # type: ignore[assignment]
+
+    security = secured.engine.security
+    security.acls = NoLoops(security.acls)
+    new = (TOPIC, "new", LITERAL, "User:a", "*", READ, ALLOW)
+    await secured.send(create_acls.API, 3, creations=[Creation(*new)])
+    assert isinstance(security.acls, NoLoops)
+    assert await described(secured, ANY, None, ANY, None, None, ANY, ANY) == {ORDERS, PREFIX, EVERY, OTHER, new}
+
+
+async def test_a_reload_that_the_authorizer_has_missed_counts_with_the_next(secured: DirectWorker) -> None:
+    security = secured.engine.security
+    functions, security.on_change = security.on_change, []
+    await secured.send(delete_acls.API, 3, filters=[Filter(*ORDERS)])
+    security.on_change = functions
+    await secured.send(delete_acls.API, 3, filters=[Filter(*OTHER)])
+    assert await described(secured, ANY, None, ANY, None, None, ANY, ANY) == {PREFIX, EVERY}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import uuid
 from contextlib import AsyncExitStack
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.cluster import security
+from redbroker.engine.keys import SecurityKeys
 from redbroker.errors import ErrorCode
 from tests.support.errors import raises_code
 from tests.support.waiting import until
@@ -55,3 +57,45 @@ async def test_caches_are_asked_to_forget_only_after_a_change(settings: Settings
         assert not calls
         await engine.security.change(users={"1:alice": "x"})
         assert calls == [{"1:alice": b"x"}]
+
+
+async def test_a_reload_reads_only_what_has_changed(settings: Settings, valkey: Any) -> None:
+    def sent_bytes() -> int:
+        return int(re.findall(r"total_net_output_bytes\D+(\d+)", str(valkey.command("INFO", "stats")))[0])
+
+    many = {f"{number:01000}": "" for number in range(300)}
+    async with Engine.open(settings) as one, Engine.open(settings) as other:
+        await one.security.change(users=many, acls=many | {"old": ""}, quotas=many | {"old": "1"})
+        await other.security.load()
+        before = sent_bytes()
+        await one.security.change(acls={"a b\n\0ü": "", "old": None, "short": ""})
+        await one.security.change(users={"1:alice": "secret"}, acls={"short": None}, quotas={"old": None})
+        await other.security.load()
+        assert sent_bytes() - before < 100_000  # each table has 300,000
+        stored = dict.fromkeys(many, b"")
+        for each in (one.security, other.security):
+            assert each.acls == stored | {"a b\n\0ü": b""}
+            assert (each.users, each.quotas) == (stored | {"1:alice": b"secret"}, stored)
+        assert "secret" not in str(valkey.command("ZRANGE", SecurityKeys(settings.key_prefix).journal, 0, -1))
+
+
+@pytest.mark.parametrize("gap", ["older worker", "large change", "failover"])
+async def test_a_reload_reads_everything_if_the_journal_has_a_gap(settings: Settings, valkey: Any, gap: str) -> None:
+    keys = SecurityKeys(settings.key_prefix)
+    async with Engine.open(settings) as one, Engine.open(settings) as other:
+        await one.security.change(acls={"kept": ""})
+        version = valkey.command("HGET", keys.versions, "security")
+        await one.security.change(acls={"revoked": ""})
+        await other.security.load()
+        if gap == "large change":
+            await one.security.change(acls={"revoked": None, "x" * 3_000: None})
+        else:
+            valkey.command("HDEL", keys.acls, "revoked")
+            if gap == "failover":
+                valkey.command("ZPOPMAX", keys.journal)
+                valkey.command("HSET", keys.versions, "security", version)
+            else:
+                valkey.command("HINCRBY", keys.versions, "security", 1)
+        await one.security.change(acls={"new": ""})
+        await other.security.load()
+        assert set(one.security.acls) == set(other.security.acls) == {"kept", "new"}
