@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.engine.keys import GroupKeys
+from redbroker.engine.keys import GroupKeys, TransactionKeys
 
 if TYPE_CHECKING:
     from redbroker.config import Settings
@@ -37,9 +37,12 @@ class PendingOffsets:
         """The key with the transactions of a group."""
         return GroupKeys(self._prefix, group).offset_transactions
 
-    async def end(self, group: str, producer_id: int, transactional_id: str, number: int, *, commits: bool) -> None:
-        """Commit the pending offsets of a transaction, or drop them. It may be repeated."""
+    async def end(
+        self, group: str, producer_id: int, transactional_id: str, number: int, *, commits: bool, token: str = ""
+    ) -> None:
+        """Commit the pending offsets of a transaction, or drop them. It may be repeated. `token`: `Markers.write`."""
         keys = GroupKeys(self._prefix, group)
-        names = (keys.offsets, keys.offset_transactions, keys.pending_offsets)
-        args = (f"{producer_id:016x}", number, transactional_id, int(commits))
+        outcome = (TransactionKeys(self._prefix, transactional_id).transaction,) if token else ()
+        names = (keys.offsets, keys.offset_transactions, keys.pending_offsets, *outcome)
+        args = (f"{producer_id:016x}", number, transactional_id, int(commits), token)
         await self._groups.write(group, "end_offsets", names, args)

@@ -23,6 +23,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.background import stop
+from redbroker.engine.keys import TransactionKeys
 from redbroker.engine.log.partition import NO_WATERMARK, Partition
 from redbroker.engine.log.recent import Recent, RecentRecords
 from redbroker.engine.scripts import script
@@ -223,7 +224,7 @@ class Appends:
         reply, acked = await self._storage.run_acked(
             self._script,
             (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail, *keys.transactional, keys.stable,
-             keys.delayed, keys.delayed_batches, keys.unique),
+             keys.state, keys.delayed, keys.delayed_batches, keys.unique),  # `state` fills the place of `outcome`
             (partition.topic.hex, copies, others, *self._limits(), replicas, *watermark, 0, b""),
             replicas=copies - 1, timeout_ms=timeout_ms,
         )  # fmt: skip
@@ -280,6 +281,9 @@ class Appends:
         names: tuple[bytes, ...] = (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail)
         if call.transaction:
             names = (*names, *keys.transactional, keys.stable)
+            step, _, name = call.transaction.split(b" ", 2)
+            if b":" in step:  # a marker that is sent together with its outcome
+                names = (*names, TransactionKeys(self._settings.key_prefix, name.decode()).transaction)
         args: list[Argument] = [partition.topic.hex, copies, others, *self._limits(), replicas, *watermark]
         args += (int(alone), call.transaction)
         for group in call.groups:

@@ -20,12 +20,13 @@
 -- `transaction` is empty, or "write <number> <transactional id>": then all batches belong to this transaction. With
 -- "write0", its producer has a new epoch in each transaction, so the first sequence is always 0 (KIP-890). With
 -- "commit" or "abort", the only batch is the marker that ends it. If there is nothing to end, the result is that of a
--- duplicate.
+-- duplicate. A marker that is sent together with its outcome has "commit:<token>" or "abort:<token>", and the key
+-- `outcome`. Its result is INVALID_TXN_STATE unless the outcome is stored (see lib/transactions.lua).
 --
 -- If the caller passes `delayed` and no batches, the records that are due there are appended (see lib/delayed.lua).
 --
 -- KEYS     log state epochs producers times tail
--- OPTIONAL transactions open aborted stable delayed delayed_batches unique
+-- OPTIONAL transactions open aborted stable outcome delayed delayed_batches unique
 -- ARGV     topic_id copies:int non_replicas expiration_s:int producers_max:int replicas:int
 -- ARGV     watermark_epoch:int watermark alone:int transaction
 -- REST     batch
@@ -45,9 +46,9 @@ if copies > 1 and in_sync_replicas(info, non_replicas) + 1 < copies then
   return reject('NOT_ENOUGH_REPLICAS', 'fewer copies are in sync than min.insync.replicas requires')
 end
 
-local step, number, name, writer, found, marks
+local step, token, number, name, writer, found, marks
 if transaction ~= '' then
-  step, number, name = string.match(transaction, '^(%w+) (%d+) (.*)$')
+  step, token, number, name = string.match(transaction, '^(%w+):?(%x*) (%d+) (.*)$')
   number, marks = tonumber(number), step == 'commit' or step == 'abort'
   if step == 'write0' then alone = 0 end
   writer = string.format('%08x%08x', struct.unpack('>I4I4', ARGV[REST], 44)) -- producerId
@@ -67,6 +68,9 @@ local appended, duplicates, time_at, now = 0, 0, nil, nil
 local results = {}
 
 if step then
+  if token ~= '' and not is_decided(outcome, token) then
+    return {tonumber(first or start), epoch, log_end, written, replicas > 0 and rid or '', 'INVALID_TXN_STATE'}
+  end
   local rejected
   found, rejected = find_transaction(transactions, writer, number)
   if rejected then return rejected end

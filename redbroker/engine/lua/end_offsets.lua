@@ -6,14 +6,18 @@
 -- If the group had no offsets in the transaction, it is remembered only as long as they might still arrive. Clients can
 -- add any number of groups that do not exist.
 --
+-- A call that is sent together with its outcome has `outcome` and `token`. It is rejected unless the outcome is stored.
+--
 -- KEYS     offsets offset_transactions pending_offsets
--- ARGV     producer number:int name commits:int
+-- OPTIONAL outcome
+-- ARGV     producer number:int name commits:int token
 -- RETURNS  ended
--- ERRORS   CONCURRENT_TRANSACTIONS
--- USES     allow_when_full transactions commit_time
+-- ERRORS   CONCURRENT_TRANSACTIONS INVALID_TXN_STATE
+-- USES     allow_when_full reject transactions commit_time
 
 local LATE_S = 300
 
+if outcome and not is_decided(outcome, token) then return reject('INVALID_TXN_STATE', 'the outcome is not stored') end
 allow_when_full(offset_transactions) -- without this, the group could not read its offsets
 local found, rejected = find_transaction(offset_transactions, producer, number)
 if rejected then return rejected end

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
@@ -29,6 +30,8 @@ DELETED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOP
 """The topic was deleted, so there is nothing to mark."""
 AT_ONCE = 500
 """How many markers are sent at the same time. With more, the heartbeats of this worker would come too late."""
+
+uuid_of = lru_cache(1_024)(UUID)
 
 
 class OpenTransaction(NamedTuple):
@@ -66,18 +69,23 @@ class Markers:
         self._log, self._pending_offsets, self._topics = log, pending_offsets, topics
         self._timeout_ms = settings.storage_timeout_ms
 
-    async def write(self, name: str, transaction: Transaction, now_ms: int) -> None:
-        """Write all markers of a transaction that is being ended. Raises the first error if some are missing."""
+    async def write(self, name: str, transaction: Transaction, now_ms: int, token: str = "") -> None:
+        """Write all markers of a transaction that is being ended. Raises the first error if some are missing.
+
+        With a `token`, its outcome is still on the way to the same server. Then each marker is written only if the call
+        of swap_transaction.lua with this token has stored it.
+        """
         marker = transaction.marker
         assert marker is not None
         partitions = await self._partitions(transaction)
-        ends = [self.end(name, partitions, marker, transaction.number, commits=transaction.commits, now_ms=now_ms)]
+        number, commits = transaction.number, transaction.commits
+        ends = [self.end(name, partitions, marker, number, commits=commits, now_ms=now_ms, token=token)]
         ends += [
-            self._pending_offsets.end(group, marker.id, name, transaction.number, commits=transaction.commits)
+            self._pending_offsets.end(group, marker.id, name, number, commits=commits, token=token)
             for group in transaction.groups
         ]
         for error in await errors_of(ends):
-            if isinstance(error, KafkaError) and error.code is ErrorCode.CONCURRENT_TRANSACTIONS:
+            if isinstance(error, KafkaError) and error.code is ErrorCode.CONCURRENT_TRANSACTIONS and not token:
                 await self._end_older(name, transaction, partitions, marker, now_ms)
             if error is not None:
                 raise error
@@ -105,12 +113,12 @@ class Markers:
 
     async def end(
         self, name: str, partitions: list[tuple[Topic, int]], producer: ProducerEpoch, number: int, *,
-        commits: bool, now_ms: int,
+        commits: bool, now_ms: int, token: str = "",
     ) -> None:  # fmt: skip
         """End one transaction in some partitions. Raises the first error, after it has tried all."""
         batch = marker_batch(*producer, commits=commits, now_ms=now_ms)
         header = read_header(batch)
-        words = b"%s %d %s" % (b"commit" if commits else b"abort", number, name.encode())
+        words = f"{'commit' if commits else 'abort'}{token and ':'}{token} {number} {name}".encode()
         appends = [Append(topic, each, batch, header, words) for topic, each in partitions]
         errors = []
         for some in portions(appends, AT_ONCE):
@@ -122,7 +130,7 @@ class Markers:
 
     async def _partitions(self, transaction: Transaction) -> list[tuple[Topic, int]]:
         """The partitions of a transaction whose topics exist."""
-        ids = {topic_id: UUID(topic_id) for topic_id, _ in transaction.partitions}
+        ids = {topic_id: uuid_of(topic_id) for topic_id, _ in transaction.partitions}
         if any(self._topics.by_id(each) is None for each in ids.values()):
             await self._topics.reload()  # a topic that this process does not know is new, or deleted
         found = [(self._topics.by_id(ids[topic_id]), number) for topic_id, number in transaction.partitions]

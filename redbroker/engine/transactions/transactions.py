@@ -10,6 +10,9 @@ The outcome of a transaction is on all copies before its first marker is written
 consumer has seen it. Having read an outcome proves nothing: the copies may not have it yet, or Redis may have replaced
 this master. Therefore each read for an event also writes, and waits for all copies. The cache only has what they had.
 
+If one server is the only copy, the outcome and the markers of a small transaction share one round trip. Redis then
+writes a marker only if the call before it has stored the outcome.
+
 A transaction begins only after all markers of the one before are stored. `Complete` needs no request of its own: the
 next event of the transactional id stores it, or `_store_completed` after a moment.
 """
@@ -71,6 +74,8 @@ RETRY_MAX_S = 2.0
 MARKER_ATTEMPTS = 30
 ANSWER_S = 0.05
 """EndTxn waits this long for the markers. The outcome is certain before, but the next transaction needs them."""
+AT_ONCE_MAX = 10
+"""Most partitions, and most groups, whose markers are sent together with the outcome."""
 FINISH_S = 2.0
 """How long other requests wait for missing markers."""
 STORE_S = 0.1
@@ -140,6 +145,7 @@ class Transactions:
         self._completed: set[CachedTransaction] = set()  # ahead of Redis
         self._storing: asyncio.Task[None] | None = None
         self._finishing = Tasks()
+        self._one_server = not (storage.cluster or storage.keeps_in_sync)
         self._listed: dict[str, int] = {}
         self._ids = ListCopy(storage, keys.transactional_ids, keys.changed_ids, keys.workers)
         self._listed_from: dict[str, bytes] | None = None
@@ -230,9 +236,14 @@ class Transactions:
         It may be lost again in a failover, or older than the one in Redis, if this master was replaced. With `certain`,
         all copies have it.
         """
+        before = self._by_version(name)  # `Complete` may be stored meanwhile
         version, value = await self._read(self._key(name), b"", certain=certain)
+        known = before | self._by_version(name)
+        return known[version] if version in known else unpack(value)
+
+    def _by_version(self, name: str) -> dict[bytes | None, Transaction | None]:
         cached = self._cache.get(name)
-        return cached.transaction if cached is not None and version == cached.version else unpack(value)
+        return {} if cached is None else {cached.version: cached.transaction}
 
     async def get_all(self, names: Sequence[str]) -> dict[str, Transaction]:
         """The last transactions of those transactional ids that are known."""
@@ -291,7 +302,7 @@ class Transactions:
         for attempt in range(ATTEMPTS):
             cached = self._cached(name)
             async with cached.lock:
-                response = await self._try(cached, event)
+                response = await self._try(cached, event, awaited_max)
                 markers = self._finish(cached)
             if response is LOST_RACE:
                 await asyncio.sleep(random.uniform(0, BACKOFF_S * min(attempt, 10)))
@@ -311,7 +322,7 @@ class Transactions:
             ErrorCode.CONCURRENT_TRANSACTIONS, f"Too many processes change transaction {name!r} at the same time."
         )
 
-    async def _try(self, cached: CachedTransaction, event: Event) -> Any:
+    async def _try(self, cached: CachedTransaction, event: Event, awaited_max: int | None) -> Any:
         """Apply an event once. Returns `LOST_RACE` if another process has changed the transaction."""
         try:
             fresh = cached.version is None and await self._load(cached)
@@ -320,7 +331,8 @@ class Transactions:
             if after is before and not fresh and await self._load(cached):  # another process has changed it
                 before, (after, response) = cached.transaction, step(cached.transaction, event, now_ms)
             if after is not before:
-                if not await self._store(cached, after):
+                marks = isinstance(event, End) and self._marks_at_once(after, awaited_max)
+                if not await self._store(cached, after, marks=marks):
                     return LOST_RACE
                 if before is not None and before.state == ONGOING and after is not None and after.ending:
                     self.ended[result_of(after, event)] += 1
@@ -352,24 +364,61 @@ class Transactions:
         return True
 
     async def _store(
-        self, cached: CachedTransaction, transaction: Transaction | None, expiration_ms: int | None = None
-    ) -> bool:
-        """Store a transaction on all copies. False if another process has changed it."""
+        self, cached: CachedTransaction, transaction: Transaction | None, expiration_ms: int | None = None, *,
+        marks: bool = False,
+    ) -> bool:  # fmt: skip
+        """Store a transaction on all copies. False if another process has changed it.
+
+        With `marks`, it has an outcome, and its markers are sent in the same round trip.
+        """
         assert cached.version is not None and transaction is not None
-        words = (cached.version, secrets.token_hex(6), orjson.dumps(transaction.to_json()))
         if expiration_ms is None:
             expiration_ms = 0 if transaction.is_open else self._settings.transactional_id_expiration_ms
+        keys, token, marked = (cached.key,), secrets.token_hex(6), False
+        words = (cached.version, token, orjson.dumps(transaction.to_json()), expiration_ms)
         cached.version = None  # unknown if this fails or is cancelled
         self._completed.discard(cached)
-        swapped, version, now_ms = await self._durability.write(
-            self._storage, "swap_transaction", (cached.key,), (*words, expiration_ms), required=True
-        )
+        if marks:
+            swap = self._storage.run(script("swap_transaction"), keys, words)
+            try:
+                marked = await self._mark(cached, transaction, token)
+                reply = await swap
+            finally:
+                swap.cancel()  # if the request is cancelled
+        else:
+            reply = await self._durability.write(self._storage, "swap_transaction", keys, words, required=True)
+        swapped, version, now_ms = reply
         self._set_clock(cached.key, now_ms)
         if swapped:
             cached.version, cached.transaction = bytes(version), transaction
+            if marked:
+                self._complete(cached, transaction)
         return bool(swapped)
 
     # --- markers -------------------------------------------------------------------------------------------------
+
+    def _marks_at_once(self, ending: Transaction | None, awaited_max: int | None) -> bool:
+        """Whether markers are sent together with the outcome: the client waits for them, and there is only one copy."""
+        return (
+            self._one_server
+            and ending is not None
+            and ending.ending
+            and len(ending.partitions) <= (AT_ONCE_MAX if awaited_max is None else awaited_max)
+            and len(ending.groups) <= AT_ONCE_MAX
+            and not self._durability.replicas_max
+            and self._durability.copies(None, 0) == 1
+        )
+
+    async def _mark(self, cached: CachedTransaction, ending: Transaction, token: str) -> bool:
+        """Send the markers behind their outcome. False if some are missing: then `_finish` writes them."""
+        try:
+            await self._markers.write(cached.name, ending, self.now_ms(cached.name), token)
+        except KafkaError as error:
+            log.debug("Markers of transaction %r were not stored with its outcome: %s", cached.name, error)
+            if error.code is ErrorCode.UNKNOWN_SERVER_ERROR:  # CROSSSLOT: the address is a proxy for several servers
+                self._one_server = False
+            return False
+        return True
 
     def _finish(self, cached: CachedTransaction) -> asyncio.Task[None] | None:
         """If the transaction is being ended, return the task that writes its markers."""
@@ -397,17 +446,21 @@ class Transactions:
             else:
                 return
             if cached.transaction is ending:
-                cached.transaction = step(ending, Complete(ending.number), 0).transaction
-                self._completed.add(cached)
-                if cached.shared:  # the worker with the next request must not write the markers again
-                    cached.shared = False
-                    self._finishing.start(self._store_complete(cached))
-                elif self._storing is None:
-                    self._storing = self._loop.create_task(self._store_completed())
+                self._complete(cached, ending)
         except Exception:
             log.exception("The markers of transaction %r could not be written", cached.name)
         finally:
             cached.finishing = None
+
+    def _complete(self, cached: CachedTransaction, ending: Transaction) -> None:
+        """All markers are stored. Redis learns this later."""
+        cached.transaction = step(ending, Complete(ending.number), 0).transaction
+        self._completed.add(cached)
+        if cached.shared:  # the worker with the next request must not write the markers again
+            cached.shared = False
+            self._finishing.start(self._store_complete(cached))
+        elif self._storing is None:
+            self._storing = self._loop.create_task(self._store_completed())
 
     async def _store_completed(self) -> None:
         """Store that transactions are complete, unless their next change has stored it meanwhile."""

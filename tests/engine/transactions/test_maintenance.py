@@ -92,6 +92,7 @@ async def test_another_worker_ends_the_transactions_of_a_dead_one(valkey: Server
                 await producer.begin(timeout_ms)
                 await producer.write(topic)
             stuck = asyncio.Event()
+            other.transactions._one_server = False  # otherwise the request itself would be stuck
             other.transactions._markers.write = lambda *_: stuck.wait()  # type: ignore
             await decided.end()
             assert (await TransactionalProducer(survivor, decided.name).state()).state == PREPARE_COMMIT

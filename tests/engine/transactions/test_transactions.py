@@ -19,10 +19,10 @@ from redbroker.engine.log.log import Append, Appended
 from redbroker.engine.scripts import script
 from redbroker.engine.transactions import transactions
 from redbroker.errors import ErrorCode, KafkaError
-from redbroker.machines.transaction import PREPARE_COMMIT, ProducerEpoch
+from redbroker.machines.transaction import ONGOING, PREPARE_COMMIT, ProducerEpoch
 from redbroker.types import TopicPartition
 from redbroker.wire.records import iter_records, read_header
-from tests.support.clusters import a_master
+from tests.support.clusters import a_cluster, a_master
 from tests.support.engines import engine_on, read_partition
 from tests.support.errors import error_of
 from tests.support.servers import Server
@@ -276,7 +276,7 @@ async def test_all_copies_must_have_a_repeated_change_too() -> None:
         calls: list[Any] = [
             ("swap_transaction", (transaction,), (version, "token", b"{}", 60_000)),
             ("load_transaction", (transaction,), (b"", 1)),
-            ("end_offsets", (group.offsets, group.offset_transactions, group.pending_offsets), ("1", 7, "shop", 1)),
+            ("end_offsets", (group.offsets, group.offset_transactions, group.pending_offsets), ("1", 7, "shop", 1, "")),
         ]
         for name, keys, args in calls:
             replies = []
@@ -305,3 +305,141 @@ async def test_looking_at_transactions_replaces_none_in_the_cache(monkeypatch: p
             await engine.transactions.init_producer(f"other-{number}", 60_000)
         assert not engine.transactions.open_number("shop", producer.producer, [(topic, 0)])
         assert engine.transactions.now_ms("shop") >= server_ms
+
+
+# --- one server without copies: markers are sent together with their outcome -----------------------------------
+
+
+class Scripts:
+    """Notes the scripts of an engine that end transactions. Those in `lost` fail, and those in `held` never end."""
+
+    def __init__(self, engine: Engine) -> None:
+        self.sent: list[str] = []
+        self.lost: set[str] = set()
+        self.held: set[str] = set()
+        self.holds = asyncio.Event()
+        storage: Any = engine.storage
+        storage.run, storage.run_acked = self._wrapped(storage.run), self._wrapped(storage.run_acked)
+
+    def _wrapped(self, run: Any) -> Any:
+        def noted(script: Any, *words: Any, **options: Any) -> Any:
+            if script.name in ("swap_transaction", "append", "end_offsets"):
+                self.sent.append(script.name)
+            if script.name not in self.lost | self.held:
+                return run(script, *words, **options)
+            reply = asyncio.get_running_loop().create_future()
+            if script.name in self.lost:
+                reply.set_exception(KafkaError(ErrorCode.REQUEST_TIMED_OUT, "The test has lost the request."))
+            self.holds.set()
+            return reply
+
+        return noted
+
+
+@pytest.fixture
+async def written(topic: Topic, producer: TransactionalProducer) -> TransactionalProducer:
+    """A producer whose second transaction is open, with a record and an offset."""
+    await producer.end(commit=False)
+    await producer.write(topic, 0, b"tea")
+    await producer.commit_offset("g", Commit("orders", 0, 7))
+    return producer
+
+
+async def seen(engine: Engine) -> tuple[list[bytes], int | None]:
+    """What consumers see: the records, and the offset of the group. None: it is still pending."""
+    found = (await engine.offsets.fetch("g", [ORDERS], stable=True))[ORDERS]
+    return await visible(engine, await engine.topics.ensure("orders")), None if found is UNSTABLE else found.offset
+
+
+async def test_all_is_sent_before_redis_replies_and_visible_at_each_worker_with_the_response(
+    written: TransactionalProducer, engine: Engine, valkey: Server
+) -> None:
+    async with engine_on(valkey) as other:
+        scripts = Scripts(engine)
+        valkey.stop()
+        try:
+            ending = asyncio.create_task(written.end())
+            for _ in range(20):
+                await asyncio.sleep(0)
+            assert sorted(scripts.sent) == ["append", "end_offsets", "swap_transaction"]
+            assert not ending.done()
+        finally:
+            valkey.cont()
+        await ending
+        assert scripts.sent.count("append") == scripts.sent.count("end_offsets") == 1
+        assert await seen(other) == await seen(engine) == ([b"tea"], 7)
+
+
+async def test_markers_do_nothing_if_their_outcome_does_not_arrive(
+    written: TransactionalProducer, engine: Engine, valkey: Server
+) -> None:
+    scripts = Scripts(engine)
+    scripts.lost = {"swap_transaction"}
+    assert await error_of(written.end()) is ErrorCode.COORDINATOR_NOT_AVAILABLE
+    assert {"append", "end_offsets"} < set(scripts.sent)
+    assert (await written.state()).state == ONGOING
+    assert await seen(engine) == ([], None)
+    async with engine_on(valkey) as written.engine:
+        await written.end(commit=False)
+    assert await seen(engine) == ([], -1)
+
+
+async def test_markers_do_nothing_if_another_worker_has_stored_another_outcome(
+    written: TransactionalProducer, engine: Engine, valkey: Server
+) -> None:
+    """That worker has aborted the transaction, and was killed before its markers."""
+    async with engine_on(valkey) as other:
+        await other.topics.reload()
+        Scripts(other).held = {"append", "end_offsets"}
+        assert await other.transactions.abort("shop", (await written.state()).number)
+    assert await error_of(written.end()) is ErrorCode.PRODUCER_FENCED
+    assert await seen(engine) == ([], -1)
+
+
+@pytest.mark.parametrize("missing", ["append", "end_offsets"])
+async def test_the_next_transaction_at_another_worker_writes_the_markers_of_a_killed_one(
+    written: TransactionalProducer, topic: Topic, engine: Engine, valkey: Server, missing: str
+) -> None:
+    async with engine_on(valkey) as killed:
+        await killed.topics.reload()
+        scripts = Scripts(killed)
+        scripts.held = {missing}
+        ending = asyncio.create_task(killed.transactions.end("shop", written.producer, commit=True))
+        await scripts.holds.wait()
+        known = await killed.transactions.get("shop")
+        assert known is not None
+        assert known.state == PREPARE_COMMIT
+        ending.cancel()
+    written.producer, written.sequences = known.producer, {}
+    await written.write(topic, 0, b"coffee")
+    assert await seen(engine) == ([b"tea"], 7)
+    await written.end()
+    assert await seen(engine) == ([b"tea", b"coffee"], 7)
+    assert (await read_partition(engine, topic)).high_watermark == 4, "each transaction has one marker"
+
+
+@pytest.mark.parametrize(("partitions", "awaited_max"), [(transactions.AT_ONCE_MAX + 1, None), (2, 1)])
+async def test_the_outcome_of_a_large_transaction_does_not_wait_for_its_markers(
+    producer: TransactionalProducer, engine: Engine, partitions: int, awaited_max: int | None
+) -> None:
+    many = await engine.topics.create("many", partitions, {})
+    await engine.transactions.add("shop", producer.producer, [(many, each) for each in range(partitions)])
+    Scripts(engine).held = {"append"}
+    await asyncio.wait_for(engine.transactions.end("shop", producer.producer, commit=True, awaited_max=awaited_max), 30)
+
+
+async def test_a_single_address_that_has_hash_slots_is_tried_once() -> None:
+    """A proxy for several servers rejects a script with keys of two slots, as this cluster does."""
+    with a_cluster(1, 0) as cluster:
+        async with engine_on(cluster) as engine:
+            assert not engine.transactions._one_server
+            engine.transactions._one_server = True
+            topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
+            await producer.begin()
+            scripts = Scripts(engine)
+            for value in (b"tea", b"coffee"):
+                await producer.write(topic, 0, value)
+                await producer.end()
+            await producer.begin()  # needs all markers
+            assert scripts.sent.count("append") == 2 + 3
+            assert await visible(engine, topic) == [b"tea", b"coffee"]

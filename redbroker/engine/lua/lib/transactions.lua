@@ -19,6 +19,9 @@ local function find_transaction(transactions, producer, number)
   return nil, reject('CONCURRENT_TRANSACTIONS', 'an older transaction of this producer has no marker')
 end
 
+-- Whether the call of swap_transaction.lua with this token has stored an outcome, and nothing has replaced it since.
+local function is_decided(outcome, token) return redis.call('HGET', outcome, 'token') == token end
+
 local function store_transaction(transactions, producer, number, state, name, expiration_s, producers_max)
   local now = redis.call('TIME')[1]
   if redis.call('HEXISTS', transactions, producer) == 0 then
