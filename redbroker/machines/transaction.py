@@ -105,7 +105,7 @@ class Transaction(NamedTuple):
     def to_json(self) -> dict[str, Any]:
         """The stored value."""
         topics: dict[str, list[int]] = {}
-        for topic, partition in self.partitions:
+        for topic, partition in sorted(self.partitions):
             topics.setdefault(topic, []).append(partition)
         return {
             "producer": list(self.producer),
@@ -115,7 +115,7 @@ class Transaction(NamedTuple):
             "marker": self.marker and list(self.marker),
             "number": self.number,
             "started_ms": self.started_ms,
-            "partitions": {topic: sorted(topics[topic]) for topic in sorted(topics)},
+            "partitions": topics,
             "groups": sorted(self.groups),
             "committed": self.committed,
             **self.extra,

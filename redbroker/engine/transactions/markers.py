@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Sequence
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
@@ -30,8 +29,6 @@ DELETED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOP
 """The topic was deleted, so there is nothing to mark."""
 AT_ONCE = 500
 """How many markers are sent at the same time. With more, the heartbeats of this worker would come too late."""
-
-uuid_of = lru_cache(1_024)(UUID)
 
 
 class OpenTransaction(NamedTuple):
@@ -130,7 +127,7 @@ class Markers:
 
     async def _partitions(self, transaction: Transaction) -> list[tuple[Topic, int]]:
         """The partitions of a transaction whose topics exist."""
-        ids = {topic_id: uuid_of(topic_id) for topic_id, _ in transaction.partitions}
+        ids = {topic_id: UUID(topic_id) for topic_id, _ in transaction.partitions}
         if any(self._topics.by_id(each) is None for each in ids.values()):
             await self._topics.reload()  # a topic that this process does not know is new, or deleted
         found = [(self._topics.by_id(ids[topic_id]), number) for topic_id, number in transaction.partitions]
