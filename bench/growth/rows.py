@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 from bench.growth.stage import TIMEOUT_MS, Stage
 from redbroker import RedBroker, session, tumbling
-from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.reader import Delivery, ShareReader, ShareRules
@@ -129,8 +128,8 @@ async def commit(stage: Stage, whole: bool = False, group: str = "g", **member: 
 
 async def add_groups(stage: Stage) -> None:
     await begin(stage)
-    for part in parts(stage.size):
-        await asyncio.gather(*(stage.engine.offsets.commit(f"group-{each}", [Commit("t", 0, 1)]) for each in part))
+    for number in range(stage.size):  # through the worker, so that it knows them at once
+        await commit(stage, group=f"group-{number}")
 
 
 async def add_members(stage: Stage) -> None:
@@ -166,13 +165,20 @@ async def new_group(stage: Stage) -> None:
 
 # --- jobs --------------------------------------------------------------------------------------------------------
 
-LIMITS = ShareLimits()
+LIMITS = ShareLimits(lock_ms=SESSION_MS)
 
 
 async def add_jobs(stage: Stage) -> None:
     await begin(stage)
     for part in parts(stage.size, 10):
         await stage.produce("t", records(b"job" for _ in part))
+
+
+async def add_running(stage: Stage) -> None:
+    await add_jobs(stage)
+    share = stage.engine.shares.of(stage.topic(), 0, "g")
+    for _ in range(stage.size):
+        await share.acquire("ben", LIMITS, end=stage.size, most=1, begin=0)
 
 
 async def add_delayed(stage: Stage) -> None:
@@ -371,9 +377,11 @@ THINGS = {
         "commit": COMMIT,
         "join": JOIN,
         "create": Row("create and delete one", new_group),
+        "describe": Row("describe one", lambda stage: stage.ask("describe_groups", groups=["group-1"])),
+        "topic": Row("create and delete a topic", create_and_delete),
         "list": Row("list all", lambda stage: stage.ask("list_groups"), TIMES),
     }),
-    "members": Thing("members of a group", 100, add_members, {
+    "members": Thing("members of a group", 200, add_members, {
         "heartbeat": Row("heartbeat", heartbeat),
         "commit": Row("commit an offset", commit_as_member),
         "join": Row("one joins and leaves", join_and_leave, TIMES, "each change computes the assignment of all"),
@@ -382,6 +390,10 @@ THINGS = {
     "jobs": Thing("waiting jobs", 10_000, add_jobs, {
         "finish": Row("send one, and finish one", send_and_finish),
         "count": Row("count them", count_jobs),
+    }),
+    "running": Thing("running jobs", 190, add_running, {
+        "finish": Row("send one, and finish one", send_and_finish),
+        "count": Row("count those of each member", count_jobs, TIMES),
     }),
     "delayed": Thing("delayed jobs", 5_000, add_delayed, {
         "cancel": Row("send one, and cancel it", delay_and_cancel),

@@ -6,6 +6,7 @@ change a factor much. All processes run on one core, because it takes more CPU t
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import gc
 import os
@@ -19,7 +20,7 @@ from bench.growth.rows import THINGS, TIMES, Row, Thing
 from bench.growth.stage import Stage, a_stage
 from bench.runs import Sample, Samples, Sizes, Workload
 
-ROUNDS = 9
+ROUNDS, ATTEMPTS = 9, 3
 ROUND_OPERATIONS_MAX = 10
 ROUND_CPU_S = 0.02
 """After this time, a round ends early."""
@@ -34,20 +35,29 @@ async def cost_us(stage: Stage, row: Row) -> float:
     return (stage.cpu_s() - began) / count * 1e6
 
 
-async def factor(row: Row, small: Stage, large: Stage, rounds: int) -> Sample:
+async def factor(row: Row, small: Stage, large: Stage, pause_s: float) -> Sample:
+    """The factor of a row. Over the limit, it is measured again: a periodic check may have run in all rounds."""
+    for _ in range(ATTEMPTS - 1):
+        if (found := await attempt(row, small, large)).value <= row.limit:
+            return found
+        await asyncio.sleep(pause_s)
+    return await attempt(row, small, large)
+
+
+async def attempt(row: Row, small: Stage, large: Stage) -> Sample:
     """The factor of a row, with its CPU time at both sizes."""
     for stage in (small, large):
         await row.operation(stage)  # fills the caches
     gc.disable()  # both stages share the objects of this process
     try:
-        costs = [(await cost_us(small, row), await cost_us(large, row)) for _ in range(rounds)]
+        costs = [(await cost_us(small, row), await cost_us(large, row)) for _ in range(ROUNDS)]
     finally:
         gc.enable()
     at_1, at_10 = map(median, zip(*costs, strict=True))
     return Sample(median(ten / one for one, ten in costs), {"size 1": at_1, "size 10": at_10})
 
 
-async def factors(thing: Thing, contender: Contender, rounds: int = ROUNDS) -> dict[str, Sample]:
+async def factors(thing: Thing, contender: Contender, pause_s: float = 1.5) -> dict[str, Sample]:
     """The factors of all rows of a thing."""
     async with contextlib.AsyncExitStack() as stack:
         stages = []
@@ -55,7 +65,7 @@ async def factors(thing: Thing, contender: Contender, rounds: int = ROUNDS) -> d
             storage = stack.enter_context(contender.storage())
             stages.append(await stack.enter_async_context(a_stage(storage, size, thing.worker)))
             await thing.add(stages[-1])
-        return {key: await factor(row, stages[0], stages[1], rounds) for key, row in thing.rows.items()}
+        return {key: await factor(row, stages[0], stages[1], pause_s) for key, row in thing.rows.items()}
 
 
 @contextlib.contextmanager

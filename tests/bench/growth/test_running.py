@@ -32,7 +32,7 @@ async def test_a_loop_in_redis_is_found() -> None:
         await stage.engine.storage.call(b"all", "SINTERCARD", 2, b"all", b"all")
 
     thing = Thing("numbers", 10_000, add, {"all": Row("look at all", look_at_all)}, worker=None)
-    found = await running.factors(thing, Worker("valkey", "", valkey_binary(), unix=True), rounds=3)
+    found = await running.factors(thing, Worker("valkey", "", valkey_binary(), unix=True), pause_s=0)
     assert found["all"].value > thing.rows["all"].limit
 
 
