@@ -1,6 +1,7 @@
 """Runs one real worker, and then one app, in a large cluster, and prints what each step costs.
 
-The masters, topics, groups and transactional ids are real. The other workers are only registered, and never time out.
+The masters, topics, groups and transactional ids are real. The other workers are only registered, and never time out:
+`worker_timeout_ms` is an hour.
 The commands of the worker are recorded and replayed. Their cost for the masters is multiplied by the number of workers.
 """
 
@@ -40,6 +41,7 @@ TOPIC_PARTITIONS = 100
 AT_ONCE = 100
 TURN_S = 0.005
 IDLE_TURN_S = 0.05
+HEARTBEATS = 200
 SETTLE_S = 2.0
 """Maintenance follows a change of the workers within this time."""
 OF_OTHERS = {script("register_worker").sha, script("deregister_worker").sha}
@@ -74,13 +76,17 @@ class Simulation:
             async with self._step("start, first round of retention", engine):
                 await asyncio.gather(engine.janitor.trim(), asyncio.sleep(SETTLE_S))
             await self._idle("idle worker, per second", engine)
+            async with self._step("one heartbeat", engine, per=HEARTBEATS):
+                for _ in range(HEARTBEATS):
+                    await engine.workers.refresh()
             async with self._step("round of retention", engine):
                 await engine.janitor.trim()
             async with self._step("scrape of metrics", engine):
                 await server.exporter.text()
-            for name in ("Metadata, one topic", "Metadata, all topics, first", "Metadata, all topics, again"):
-                async with self._step(name, engine, replay=False):
-                    await metadata(server.port, "topic-0" if "one" in name else None)
+            for name, topic in (("one topic", "topic-0"), ("all topics", None)):
+                for turn in ("first", "again"):
+                    async with self._step(f"Metadata, {name}, {turn}", engine, replay=False):
+                        await metadata(server.port, topic)
             for name, change in (("a worker leaves", self._deregister), ("a worker joins", self._register)):
                 live = engine.workers.live()
                 async with self._step(name, engine, change=change):

@@ -24,6 +24,7 @@ from redbroker.broker.api import APIS, api
 from redbroker.broker.request_context import Draining, RequestContext
 from redbroker.broker.server import Server, serving
 from redbroker.config import Settings
+from redbroker.engine.cluster.features import Levels, common_levels
 from redbroker.engine.janitor.stats import JanitorStats
 from redbroker.engine.tier.stats import TierStats
 from redbroker.errors import ErrorCode, KafkaError
@@ -63,6 +64,10 @@ class RawWorkers:
     def live(self) -> tuple[()]:
         """Return no workers."""
         return ()
+
+    def levels(self) -> Levels:
+        """Return those of no workers."""
+        return common_levels(())
 
     def certificates(self) -> dict[str, int]:
         """Return those of no workers."""

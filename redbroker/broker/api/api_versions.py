@@ -20,7 +20,7 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.api_index import INDEX
 from redbroker.broker.request_context import RequestContext
-from redbroker.engine.cluster.features import FEATURES, Levels, common_levels
+from redbroker.engine.cluster.features import FEATURES, Levels
 from redbroker.errors import ErrorCode, KafkaError
 
 API = api(
@@ -102,7 +102,7 @@ async def api_versions(request: Any, ctx: RequestContext) -> bytes:
             if not SOFTWARE.fullmatch(text):
                 raise KafkaError(ErrorCode.INVALID_REQUEST, "The client software name or version is malformed.")
     check_destination(request.cluster_id, request.node_id, ctx)
-    levels = common_levels(worker.features for worker in ctx.engine.workers.live())
+    levels = ctx.engine.workers.levels()
     return encoded(ctx.version, levels, request.client_software_name == OWN_SOFTWARE)
 
 

@@ -11,7 +11,6 @@ import anyio
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import Draining, RequestContext
 from redbroker.broker.requests.admin import in_turns
-from redbroker.engine.cluster.features import common_levels
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.classic_group import Leave, LeaveGroup
@@ -56,7 +55,7 @@ def invalid_ids(request: Any) -> str | None:
 
 def require_group_type(ctx: RequestContext, group_type: str) -> None:
     """Raise UNSUPPORTED_VERSION if a live worker is too old for share or streams groups. It could not serve them."""
-    levels = common_levels(worker.features for worker in ctx.engine.workers.live())
+    levels = ctx.engine.workers.levels()
     if not dict(levels)[f"{group_type}.version"]:
         message = f"A worker of an older version does not support {group_type} groups. Upgrade all workers first."
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, message)

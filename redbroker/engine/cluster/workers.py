@@ -24,7 +24,7 @@ import anyio
 import anyio.lowlevel
 import orjson
 
-from redbroker.engine.cluster.features import ANNOUNCED, CERTIFICATE, LOSSES, TIER, UNANNOUNCED, Levels
+from redbroker.engine.cluster.features import ANNOUNCED, CERTIFICATE, LOSSES, TIER, UNANNOUNCED, Levels, common_levels
 from redbroker.engine.cluster.level import FEATURE, LEVEL, VERSIONS
 from redbroker.engine.cluster.rendezvous import Rendezvous, Worker
 from redbroker.engine.scripts import script
@@ -46,6 +46,8 @@ CLUSTER_ID = "cluster id"
 """Workers register it like a setting that must be the same in all of them."""
 NODES_MAX = 1_000
 """Addresses with a node id. If there are more, those without a live worker lose theirs."""
+HEARTBEATS_PER_S = 500
+"""Of all workers together. One master handles them all."""
 KEYS_AT_ONCE = 1_000
 """For so many partitions or groups the owner is checked before other tasks may run."""
 GONE_S = 5.0
@@ -77,6 +79,7 @@ class Workers:
         self._hindered_until_s = 0.0
         self._live = Rendezvous(())
         self._live_at: dict[str, tuple[Sequence[Worker], Rendezvous]] = {}  # by listener, with all live workers then
+        self._levels: tuple[Sequence[Worker] | None, Levels] = (None, ())  # with the live workers then
         self._listed: dict[int, Worker] = {}  # what Redis has at `_version`
         self._gone: dict[Worker, float] = {}  # when each worker has left
         self._version = b""
@@ -144,6 +147,12 @@ class Workers:
     def is_controller(self) -> bool:
         """Whether this process is the controller."""
         return bool(self.live()) and self.controller().node_id == self.node_id
+
+    def levels(self) -> Levels:
+        """The levels of Kafka's features that all live workers support."""
+        if (live := self.live()) is not self._levels[0]:
+            self._levels = live, common_levels(worker.features for worker in live)
+        return self._levels[1]
 
     def any_tiered(self) -> bool:
         """Whether a live worker can use the bucket."""
@@ -306,12 +315,17 @@ class Workers:
                 log.warning(reason, own.node_id)
             await self.register(own.host, own.port, own.rack, own.listeners, own.settings)
 
+    @property
+    def heartbeat_ms(self) -> float:
+        """The time between two heartbeats. Hundreds of workers send fewer, as far as `worker_timeout_ms` allows."""
+        wanted_ms = max(self._settings.worker_heartbeat_ms, 1000 * len(self.live()) / HEARTBEATS_PER_S)
+        return min(wanted_ms, self._settings.worker_timeout_ms // 3)
+
     async def run(self) -> None:
-        """Refresh every `worker_heartbeat_ms` and after each notification. Never returns."""
+        """Refresh every `heartbeat_ms` and after each notification. Never returns."""
         settings = self._settings
         while True:
-            heartbeat_ms = min(settings.worker_heartbeat_ms, settings.worker_timeout_ms // 3)
-            with anyio.move_on_after((heartbeat_ms if self._own else settings.metadata_refresh_ms) / 1000):
+            with anyio.move_on_after((self.heartbeat_ms if self._own else settings.metadata_refresh_ms) / 1000):
                 await self._changed.wait()
             self._changed = anyio.Event()
             try:

@@ -51,7 +51,9 @@ end
 allow_when_full(workers)
 local registered = redis.call('HGET', workers, node_id)
 local status = 'expired'
-if registered then
+if registered and string.find(registered, '"instance":"' .. instance .. '"', 1, true) then -- faster than decoding
+  status = 'alive'
+elseif registered then
   local worker = cjson.decode(registered)
   if worker.instance == instance then
     status = 'alive'

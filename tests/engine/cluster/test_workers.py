@@ -552,3 +552,19 @@ async def test_other_tasks_run_while_a_worker_finds_its_partitions(storage, monk
         turns.append(await asyncio.sleep(0))
     assert len(turns) >= 10
     assert finding.result() == [(topic, n) for n in range(100) if first.leader("t", n).node_id == first.node_id]
+
+
+@pytest.mark.parametrize(
+    ("count", "timeout_ms", "heartbeat_ms"), [(250, 9_000, 500), (1_000, 9_000, 2_000), (1_000, 1_500, 500)]
+)
+async def test_many_workers_send_fewer_heartbeats_if_the_timeout_allows(storage, count, timeout_ms, heartbeat_ms):
+    own = Workers(storage, KEYS, Settings(worker_timeout_ms=timeout_ms))
+    own._set_live(Worker(node_id, "127.0.0.1", node_id) for node_id in range(count))
+    assert own.heartbeat_ms == heartbeat_ms
+
+
+async def test_the_levels_of_features_are_computed_once_for_each_change(storage):
+    own = workers(storage)
+    assert own.levels() is own.levels()
+    own._set_live([Worker(0, "127.0.0.1", 1, features=(("share.version", 1),))])
+    assert dict(own.levels())["share.version"] == 1
