@@ -69,26 +69,38 @@ def matcher(pattern: str) -> Callable[[str], Any]:
         ) from None
 
 
+class _Found(NamedTuple):
+    """What patterns match in `names`, and what they matched before the names `added` came."""
+
+    names: Set[str]
+    matches: dict[str, tuple[str, ...]]
+    added: Set[str]
+    before: Mapping[str, tuple[str, ...]]
+
+
 class Matches:
-    """A cache of the topics that patterns match. It is valid until the names of the topics change.
+    """A cache of the topics that patterns match. After a change of the topics, only the new names are matched.
 
     Each match takes microseconds, but there may be thousands of topics and groups.
     """
 
     def __init__(self) -> None:
-        self._last: tuple[Set[str], dict[str, tuple[str, ...]]] = frozenset(), {}
+        self._last = _Found(frozenset(), {}, frozenset(), {})
 
     def of(self, patterns: Collection[str], catalogue: Catalogue) -> dict[str, tuple[str, ...]]:
         """The sorted names that each pattern matches."""
         if not patterns:
             return {}
-        names, found = self._last  # read together: event loops in other threads may have other topics
-        if names != catalogue.keys() or len(found) > PATTERNS_MAX:
-            names, found = self._last = frozenset(catalogue), {}
+        last = self._last  # read once: event loops in other threads may have other topics
+        if last.names != catalogue.keys() or len(last.matches) > PATTERNS_MAX:
+            names = frozenset(catalogue)
+            last = self._last = _Found(names, {}, names - last.names, last.matches)
         for each in patterns:
-            if each not in found:
-                found[each] = tuple(sorted(filter(matcher(each), names)))
-        return {each: found[each] for each in patterns}
+            if each not in last.matches:
+                kept, new = (last.before[each], last.added) if each in last.before else ((), last.names)
+                found = [name for name in kept if name in last.names] + [*filter(matcher(each), new)]
+                last.matches[each] = tuple(sorted(found))
+        return {each: last.matches[each] for each in patterns}
 
 
 MATCHES = Matches()

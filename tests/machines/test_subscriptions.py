@@ -81,3 +81,17 @@ def test_names_alone_need_no_loop_over_all_topics() -> None:
         __iter__ = keys = items = None  # type: ignore[assignment]
 
     assert resolve(["a"], [""], NoLoops(CATALOGUE)) == ({"a": Known(UUID(int=1).hex, 1)}, {})
+
+
+def test_after_a_change_of_the_topics_only_new_names_are_matched(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked: list[str] = []
+    monkeypatch.setattr(subscriptions, "matcher", lambda pattern: lambda name: asked.append(name) or pattern in name)
+    matches, topic = subscriptions.Matches(), CATALOGUE["a"]
+    assert matches.of(["a"], CATALOGUE) == {"a": ("a", "ab")}
+    asked.clear()
+    changed = dict.fromkeys(("ab", "b", "aa", "c"), topic)
+    assert matches.of(["a"], changed) == {"a": ("aa", "ab")}
+    assert sorted(asked) == ["aa", "c"]
+    assert matches.of(["b"], changed) == {"b": ("ab", "b")}
+    assert matches.of(["b"], CATALOGUE) == {"b": ("ab", "b")}
+    assert matches.of(["a"], changed | {"ba": topic}) == {"a": ("aa", "ab", "ba")}  # it has missed a change
