@@ -202,7 +202,9 @@ async def test_invalid_topics_are_rejected_with_kafkas_code(
     ("name", "other"),
     [("a.b_c", "a_b.c"), ("._", "_."), ("..a", "__a"), ("a_", "a."), ("a.b.c.d.e.f.g.h", "a_b.c.d_e.f.g.h")],
 )
-async def test_names_that_differ_only_in_dots_and_underscores_collide(topics, name, other):
+@pytest.mark.parametrize("others", [1, 600], ids=["all are compared", "spellings are looked up"])
+async def test_names_that_differ_only_in_dots_and_underscores_collide(storage, topics, name, other, others):
+    await storage.call(KEYS.topics, "HSET", KEYS.topics, *chain.from_iterable((n, "{}") for n in range(others)))
     await topics.create(name)
     with raises_code(ErrorCode.INVALID_TOPIC_EXCEPTION, match=re.escape(f"collides with existing topic {name}")):
         await topics.create(other)
