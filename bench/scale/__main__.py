@@ -104,10 +104,10 @@ class Simulation:
             await self._idle("idle app, per second", engine)
 
     async def _idle(self, name: str, engine: Engine) -> None:
-        megabytes, connections = resident_megabytes(os.getpid()), len(os.listdir("/proc/self/fd"))
+        megabytes = resident_megabytes(os.getpid())
         async with self._step(name, engine, per=self._sizes.idle_seconds):
             await asyncio.sleep(self._sizes.idle_seconds)
-        print(f"  it has {megabytes:.0f} MB and {connections} open files")
+        print(f"  it has {megabytes:.0f} MB")
 
     @contextlib.asynccontextmanager
     async def _step(

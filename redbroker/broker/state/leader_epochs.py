@@ -35,6 +35,8 @@ READ_TIMEOUT_S = 0.4
 """After this time, clients receive the cached epochs, so that Metadata works without Redis."""
 CHUNK = 1_000
 """The number of partitions in one call to the log, so that a large cluster does not fill the connection to Redis."""
+TURN = 10_000
+"""The reads of so many partitions begin before other tasks may run. Heartbeats must not wait for all."""
 
 
 def check_leader_epoch(wanted: int, current: int) -> ErrorCode:
@@ -120,12 +122,20 @@ class LeaderEpochs:
 
     async def _read(self, topics: Sequence[Topic]) -> None:
         partitions = [(topic, partition) for topic in topics for partition in range(topic.partitions)]
+        reads: list[asyncio.Task[None]] = []
         try:
-            await asyncio.gather(*map(self._read_from_master, self._engine.log.by_master(partitions)))
+            for some in portions(partitions, TURN):
+                if reads:
+                    await asyncio.sleep(0)
+                for of_master in self._engine.log.by_master(some):
+                    reads.append(asyncio.create_task(self._read_from_master(of_master)))
+            await asyncio.gather(*reads)
             now = monotonic()
             for topic in topics:
                 self._cache.setdefault(topic.id, CachedEpochs()).read_at = now  # also if a master did not answer
         finally:
+            for read in reads:
+                read.cancel()
             for topic in topics:
                 del self._reads[topic.id]
         self._drop_deleted()

@@ -224,3 +224,13 @@ async def test_an_update_during_a_read_is_not_lost(
             await anyio.lowlevel.checkpoint()
         epochs.update(topic, 1, 8)  # by a Fetch during the read
     assert await epochs.of([topic]) == [(5, 8)]
+
+
+async def test_other_tasks_run_while_the_reads_of_many_partitions_begin(
+    epochs: LeaderEpochs, log: Log, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leader_epochs, "TURN", 4)
+    begun, by_master = [], log.by_master
+    monkeypatch.setattr(log, "by_master", lambda some: begun.append(sum(log.reads)) or by_master(some))
+    assert await epochs.of([a_topic(partitions=10)]) == [(5,) * 10]
+    assert begun == [0, 4, 8]
