@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 from bench.growth.stage import TIMEOUT_MS, Stage
 from redbroker import RedBroker, session, tumbling
@@ -139,8 +140,10 @@ async def add_members(stage: Stage) -> None:
         joins = ConsumerHeartbeat(member, 0, None, None, TIMEOUT_MS, session_timeout_ms=SESSION_MS, topics=("t",))
         return (await stage.engine.groups.consumer_heartbeat("g", joins)).member_epoch
 
-    for part in parts(stage.size - 1):
-        await asyncio.gather(*(add(f"member-{number}") for number in part))
+    rarely = stage.engine.settings.model_copy(update={"group_consumer_assignment_interval_ms": SESSION_MS})
+    with patch.object(stage.engine.groups, "settings_of", lambda _: rarely):  # one assignment for all is faster
+        for part in parts(stage.size - 1):
+            await asyncio.gather(*(add(f"member-{number}") for number in part))
     stage.kept["epoch"] = await add("first")
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import random
 import secrets
@@ -33,7 +34,7 @@ from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import values
 from redbroker.engine.scripts import script
 from redbroker.errors import ErrorCode, KafkaError
-from redbroker.machines.assigned_group import HeartbeatResponse
+from redbroker.machines.assigned_group import AssignedGroup, HeartbeatResponse
 from redbroker.machines.classic_group import ClassicGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.group import Delayed, Group, GroupContext, Refresh
@@ -55,6 +56,8 @@ log = logging.getLogger(__name__)
 
 BATCH_MAX = 200
 """Most events of one batch."""
+ASSIGNED_MAX = 20_000
+"""A member that joins or leaves leads to an assignment of all members. One batch assigns about so many."""
 CACHED_MAX = 10_000
 """Most groups in the cache of this process."""
 SWAP_ATTEMPTS = 30
@@ -69,6 +72,17 @@ SPREAD_S = 0.01
 
 T = TypeVar("T")
 Events = list[PendingEvent]
+
+
+def batch_size(cached: CachedGroup) -> int:
+    """How many of the waiting events the next batch has. It blocks the event loop, so it must be short."""
+    members, assigned = len(cached.group.members) if isinstance(cached.group, AssignedGroup) else 0, 0
+    for count, pending in enumerate(itertools.islice(cached.events, BATCH_MAX), 1):
+        if isinstance(pending.event, ConsumerHeartbeat | ShareHeartbeat) and pending.event.member_epoch <= 0:
+            assigned += members
+        if assigned >= ASSIGNED_MAX:
+            return count
+    return min(len(cached.events), BATCH_MAX)
 
 
 class Groups:
@@ -306,7 +320,7 @@ class Groups:
     async def _run(self, cached: CachedGroup) -> None:
         """Apply the waiting events of a group until there are none."""
         while cached.events:
-            events = [cached.events.popleft() for _ in range(min(len(cached.events), BATCH_MAX))]
+            events = [cached.events.popleft() for _ in range(batch_size(cached))]
             events = [pending for pending in events if not pending.response.done()]
             try:
                 await self._translated(cached.name, self._apply(cached, events))

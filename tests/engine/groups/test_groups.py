@@ -101,6 +101,29 @@ async def test_two_hundred_members_can_join_at_once(valkey: Server) -> None:
         assert len({member.assignment for member in members}) == 200
 
 
+async def test_the_larger_a_group_the_fewer_members_join_in_one_batch(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def join(numbers: range) -> None:
+        joins = (ConsumerHeartbeat(f"m{each}", 0, rebalance_timeout_ms=60_000, topics=("t",)) for each in numbers)
+        await asyncio.gather(*(engine.groups.step("g", each) for each in joins))
+
+    sizes: list[int] = []
+    apply = engine.groups._apply
+    monkeypatch.setattr(
+        engine.groups, "_apply", lambda cached, events: sizes.append(len(events)) or apply(cached, events)
+    )
+    monkeypatch.setattr("redbroker.engine.groups.groups.ASSIGNED_MAX", 50)
+    monkeypatch.setattr("redbroker.engine.groups.groups.STALE_ATTEMPTS", 0)  # a slow machine divides no batch
+    await join(range(10))
+    await join(range(10, 25))
+    await asyncio.gather(
+        *(engine.groups.step("g", ConsumerHeartbeat(f"m{each}", each + 1)) for each in range(25)),
+        return_exceptions=True,
+    )
+    assert sizes == [10, 5, 4, 3, 3, 25]
+
+
 async def test_all_members_rebalance_after_a_join_and_after_a_leave(engine: Engine, valkey: Server) -> None:
     one, two = Member(engine.groups, "g", "one"), Member(engine.groups, "g", "two")
     await one.enter()
