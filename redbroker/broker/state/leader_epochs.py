@@ -127,8 +127,8 @@ class LeaderEpochs:
             for some in portions(partitions, TURN):
                 if reads:
                     await asyncio.sleep(0)
-                for of_master in self._engine.log.by_master(some):
-                    reads.append(asyncio.create_task(self._read_from_master(of_master)))
+                masters = self._engine.log.by_master(some)
+                reads += [asyncio.create_task(self._read_from_master(each)) for each in masters]
             await asyncio.gather(*reads)
             now = monotonic()
             for topic in topics:
