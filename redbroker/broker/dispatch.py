@@ -197,12 +197,14 @@ def first_error(value: Any, fields: ErrorFields) -> int:
 
 
 def encode(request: Request, response: Any) -> list[Any] | None:
-    """Return the frame of a response as segments. If the response is `bytes`, the handler has encoded its body."""
+    """Return the frame of a response as segments. `bytes`, or a list of segments, are a body that is encoded."""
     if response is None:
         return None
     body: list[Any] = [b""]  # the header, which contains the size of the others
     if type(response) is bytes:
         body.append(response)
+    elif type(response) is list:
+        body += response
     else:
         request.codec.encode(response, body.append)
     nbytes = RESPONSE_HEAD.size + sum(map(len, body))

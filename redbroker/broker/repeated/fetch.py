@@ -10,15 +10,26 @@ the handler receives it as `Request.opened`.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from struct import Struct
 from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
 from redbroker.broker.api.fetch import API as FETCH
-from redbroker.broker.api.fetch import READ_COMMITTED, READ_TOPIC, count_read, partition_result, read_of, response
+from redbroker.broker.api.fetch import (
+    IDS_SINCE,
+    READ_COMMITTED,
+    READ_TOPIC,
+    count_read,
+    partition_result,
+    read_of,
+    response,
+)
 from redbroker.broker.dispatch import Request, encode
+from redbroker.broker.state.fetch_sessions import NONE, WantedPartition
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.errors import ErrorCode
+from redbroker.wire.primitives import to_uvarint
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import Broker
@@ -27,6 +38,10 @@ if TYPE_CHECKING:
     from redbroker.engine.log.following import Follower
 
 __all__ = ["FETCH", "follow"]
+
+NO_ERROR = bytes(10)  # throttle time, error code, session id
+PARTITION = Struct(">ihqqqBi")  # number, error code, offsets, aborted transactions (null or none), preferred replica
+NO_TAGS, NO_RECORDS = b"\0", b"\1\0"
 
 
 class Following:
@@ -59,24 +74,23 @@ class Following:
         if result is None or not self._may_send(result):
             body.max_wait_ms = max(0, min(body.max_wait_ms, broker.settings.fetch_wait_ms_max) - int(seconds * 1000))
             return None
-        results = []
-        for wanted, read, found in zip(session.partitions, self._reads, result, strict=True):
+        for read, found in zip(self._reads, result, strict=True):
             if found.nbytes:
                 count_read(broker, read.topic, found)
-            elif wanted.knows(found):
-                continue
-            results.append((wanted, partition_result(wanted, found, body)))
-        segments = encode(request, response(session, results))
         broker.metrics.api(FETCH.name).done(ErrorCode.NONE, seconds)
-        return segments
+        pairs = zip(session.partitions, result, strict=True)
+        if body.session_epoch == NONE and request.version >= IDS_SINCE:
+            return encode(request, body_of_all(pairs, body.isolation_level == READ_COMMITTED))
+        results = [
+            (wanted, partition_result(wanted, found, body))
+            for wanted, found in pairs
+            if found.nbytes or not wanted.knows(found)
+        ]
+        return encode(request, response(session, results))
 
     def _may_send(self, results: list[ReadResult]) -> bool:
-        """Whether the records fit, and the rights, quotas and topics are as before the wait."""
-        broker, topics, nbytes = self._broker, self._broker.engine.topics, 0
-        for read, result in zip(self._reads, results, strict=True):
-            if topics.get(read.topic.name) is not read.topic:
-                return False
-            nbytes += result.nbytes
+        """Whether the records fit, and the rights and quotas are as before the wait."""
+        broker, nbytes = self._broker, sum([each.nbytes for each in results])
         free_bytes = broker.budget.bytes_max - broker.budget.unread_bytes
         return (
             nbytes <= min(self._request.body.max_bytes, broker.settings.fetch_bytes_max, free_bytes)
@@ -91,6 +105,29 @@ class Following:
         self._broker.following.discard(self.follower)
         self.follower = None
         return True
+
+
+def body_of_all(results: Iterable[tuple[WantedPartition, ReadResult]], committed: bool) -> list[Any]:
+    """Return the body of a response without a session, from v13 on, as segments.
+
+    It contains every partition, and most have no records. The general encoder would need several objects for each.
+    """
+    topics: dict[int, list[Any]] = {}
+    for wanted, found in results:
+        topics.setdefault(wanted.topic_id.int, []).append((wanted.partition, found))
+    body = [NO_ERROR + to_uvarint(len(topics) + 1)]
+    for topic_id, partitions in topics.items():
+        body.append(topic_id.to_bytes(16) + to_uvarint(len(partitions) + 1))
+        for number, found in partitions:
+            offsets = found.high_watermark, found.last_stable_offset, found.log_start_offset
+            head = PARTITION.pack(number, 0, *offsets, committed, -1)
+            if found.nbytes:
+                body += head + to_uvarint(found.nbytes + 1), *[each.batches for each in found.slices], NO_TAGS
+            else:
+                body.append(head + NO_RECORDS)
+        body.append(NO_TAGS)
+    body.append(NO_TAGS)
+    return body
 
 
 def follow(broker: Broker, request: Request, client: Session) -> Following | None:

@@ -49,7 +49,7 @@ class Follower(Waiter):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-            self._loop.call_soon(self._read)
+            self._loop.call_soon(self._read, REPLY_ITERATIONS)
 
     def cancel(self) -> None:
         """End the wait without a result."""
@@ -67,14 +67,10 @@ class Follower(Waiter):
             self.cancel()
             self._done(None)
 
-    def _read(self, tries: int = REPLY_ITERATIONS) -> None:
+    def _read(self, tries: int) -> None:
         """Return what the readers get without a request to Redis."""
         if not self._readings:
             return  # cancelled
-        self._announcements.leave(self)
-        if min(self.gained.values(), default=0) < 0:  # the log has lost records: only Redis knows its end
-            self._done(None)
-            return
         now_s = self._loop.time()
         results: list[ReadResult] = []
         for reading in self._readings:
@@ -83,7 +79,10 @@ class Follower(Waiter):
                 self._loop.call_soon(self._read, tries - 1)
                 return
             if result is None:
-                self._done(None)
-                return
+                break
             results.append(result)
-        self._done(results)
+        lost = min(self.gained.values(), default=0) < 0  # the log has lost records: only Redis knows its end
+        try:
+            self._done(None if lost or len(results) < len(self._readings) else results)
+        finally:
+            self._announcements.leave(self)  # only now, because the consumer waits for its response

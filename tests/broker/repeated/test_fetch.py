@@ -204,14 +204,17 @@ async def following(server: Server, **fields: Any) -> tuple[Consumer, asyncio.Ta
 
 @pytest.fixture(autouse=True)
 def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a slow machine, the same requests must take the short way."""
+    monkeypatch.setattr(follower, "REPLY_ITERATIONS", 1_000_000)
     monkeypatch.setattr(reading, "PROVEN_S", 60.0)
     monkeypatch.setattr(follower, "STATE_VALID_S", 600.0)
 
 
 @pytest.mark.parametrize(
     ("version", "isolation", "session"),
-    [(4, 0, False), (7, 1, True), (11, 0, True), (12, 1, False), (13, 0, True), (16, 1, False), (18, 1, True)],
-)
+    [(4, 0, False), (7, 1, True), (12, 1, False), (13, 0, False), (13, 0, True), (16, 1, False), (18, 1, True),
+     (API.high, 0, False)],
+)  # fmt: skip
 async def test_both_ways_return_the_same_bytes(
     server: Server, settings: Settings, short: list[bool], version: int, isolation: int, session: bool
 ) -> None:
@@ -223,7 +226,7 @@ async def test_both_ways_return_the_same_bytes(
                 returned, forgotten = forgotten, {key: both.ends.pop(key)}
                 both.ends |= returned
             by = dice.choice((server.engine, server.engine, other))
-            record = partial(both.append, *dice.choice(list(both.ends)), bytes(dice.randrange(3_000)), by)
+            record = partial(both.append, *dice.choice(list(both.ends)), bytes(dice.choice((1, 3_000, 50_000))), by)
             response = await both.ask(record, wait=dice.random() < 0.8)
             assert not response.error_code and bool(response.session_id) is session
             assert sum(bool(each.records) for each in results(response)) == 1
