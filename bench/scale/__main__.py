@@ -23,7 +23,7 @@ import uvloop
 
 from bench.contenders import valkey_binary
 from bench.frames import compact, flexible_request
-from bench.scale.masters import Master, cluster
+from bench.scale.masters import Load, Master, cluster
 from bench.servers import resident_megabytes
 from redbroker.broker.listeners import listeners_of
 from redbroker.broker.server import serving
@@ -42,6 +42,8 @@ AT_ONCE = 100
 TURN_S = 0.005
 IDLE_TURN_S = 0.05
 HEARTBEATS = 200
+REPLAYED = 200
+"""Commands for each master, at least. Ten times as many for the one with the metadata: the others are averaged."""
 SETTLE_S = 2.0
 """Maintenance follows a change of the workers within this time."""
 OF_OTHERS = {script("register_worker").sha, script("deregister_worker").sha}
@@ -135,7 +137,11 @@ class Simulation:
         for master in masters:
             master.mark_end()
         cells = [f"{1000 * cpu_s / per:.1f}", f"{1000 * max(turns):.0f}"]
-        loads = await asyncio.to_thread(lambda: {master.port: master.replay(OF_OTHERS) for master in masters})
+
+        def replayed(master: Master) -> Load:
+            return master.replay(OF_OTHERS, REPLAYED * (10 if master.port == first_port else 1))
+
+        loads = await asyncio.to_thread(lambda: {master.port: replayed(master) for master in masters})
         first = loads.pop(first_port, None)
         for some in ([first] if first else [], [*loads.values()]):
             totals = [fmean(each) * self._sizes.workers / per for each in zip(*some, strict=True)]

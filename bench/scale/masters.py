@@ -19,8 +19,6 @@ import redis
 from bench.servers import START_SECONDS_MAX, Server, ServerError, ask_ping
 from redbroker.engine.slots import SLOTS
 
-REPLAYED_MIN = 200
-"""Commands are replayed several times if there are fewer."""
 WORD = re.compile(rb'"((?:[^"\\]|\\.)*)"')
 END = "end-of-recording"
 
@@ -55,15 +53,15 @@ class Master:
         """Later commands are not replayed."""
         self.client.echo(END)
 
-    def replay(self, skipped: Set[bytes]) -> Load:
+    def replay(self, skipped: Set[bytes], least: int) -> Load:
         """Send the recorded commands again, each alone, and measure the server. That includes its system calls.
 
-        Commands with one of the `skipped` words are left out.
+        Commands with one of the `skipped` words are left out. The others are repeated until `least` were sent.
         """
         commands = list(self._recorded({b"SSUBSCRIBE", b"HELLO", b"CLIENT", *skipped}))
         if not commands:
             return Load(0, 0, 0)
-        replays = math.ceil(REPLAYED_MIN / len(commands))
+        replays = math.ceil(least / len(commands))
         with socket.create_connection(("127.0.0.1", self.port), START_SECONDS_MAX) as connection:
             reader, nbytes, began_s = hiredis.Reader(), 0, exact_cpu_seconds(self.server.pid)
             for command in commands * replays:

@@ -92,3 +92,13 @@ async def test_groups_and_transactional_ids_note_their_changes(valkey, whole_rea
             ids = await reader.transactions.refresh_list()
             assert len(whole_reads) == (2 if name == "first" else 0)
         assert reader.groups.listed.summaries.keys() == ids.keys() == {"second", "third"}
+
+
+async def test_the_storage_in_memory_has_the_changes_too(whole_reads):
+    async with Engine.in_memory(Settings(group_tend_ms=3_600_000), lambda: 1_000) as engine:
+        copy = ListCopy(engine.storage, KEYS.groups, KEYS.changed_groups, KEYS.workers)
+        for name in "ab":
+            await copy.store(name, b"1")
+            found = await copy.read()
+        assert found.keys() == {"a", "b"}
+        assert whole_reads == [copy]

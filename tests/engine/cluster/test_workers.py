@@ -568,3 +568,16 @@ async def test_the_levels_of_features_are_computed_once_for_each_change(storage)
     assert own.levels() is own.levels()
     own._set_live([Worker(0, "127.0.0.1", 1, features=(("share.version", 1),))])
     assert dict(own.levels())["share.version"] == 1
+
+
+async def test_a_heartbeat_that_removes_many_workers_reads_the_others_once(storage, valkey):
+    last = workers(storage)
+    for port in range(5):
+        await workers(storage).register("127.0.0.1", port)
+    await last.register("127.0.0.1", 5)
+    for node_id in range(5):
+        age(valkey, node_id, 2 * TIMEOUT_MS)
+    await storage.call(KEYS.workers, "CONFIG", "RESETSTAT")
+    await last.refresh()
+    assert len(last.live()) == 1
+    assert b"cmdstat_hvals:calls=1," in await storage.call(KEYS.workers, "INFO", "commandstats")
