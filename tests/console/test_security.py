@@ -128,7 +128,7 @@ async def attempts(server: Server, url: str, **options: Any) -> set[str]:
     """Try all changes, and return the tables that differ then. Pages must offer a change only if it is possible."""
     security = server.engine.security
     await security.load()
-    before = {name: getattr(security, name) for name in TABLES}
+    before = {name: dict(getattr(security, name)) for name in TABLES}
     options["headers"] = {"Origin": url, "X-RedBroker-Kafka-Login": "1"} | options.get("headers", {})
     async with httpx.AsyncClient(base_url=url, timeout=30, **{"verify": False, **options}) as client:
         pages = {name: await client.get(f"/access/{name}".removesuffix("/users")) for name in TABLES}

@@ -2,8 +2,8 @@
 
 All workers read these lists every few seconds. In a large cluster, they read only the entries that have changed.
 
-Older workers and apps do not note their changes. So the whole list is read if its size differs from that of the copy,
-and as often as `ENTRIES_PER_S` allows. In a small cluster, that is each time.
+Older workers and apps do not note their changes, and a failover can undo some. So the whole list is read if its size
+differs from that of the copy, and as often as `ENTRIES_PER_S` allows. In a small cluster, that is each time.
 """
 
 from __future__ import annotations

@@ -82,6 +82,9 @@ class Follower(Waiter):
                 break
             results.append(result)
         lost = min(self.gained.values(), default=0) < 0  # the log has lost records: only Redis knows its end
+        if lost:
+            for reading in self._readings:
+                reading.partition.subscription = 0  # the handler must not use the cached state either
         try:
             self._done(None if lost or len(results) < len(self._readings) else results)
         finally:

@@ -313,6 +313,15 @@ async def test_a_deleted_topic_is_an_error(server: Server, version: int) -> None
         assert [each.error_code for each in results(await both.ask())] == [unknown, unknown]
 
 
+async def test_a_deleted_log_is_an_error_before_the_topics_are_reloaded(server: Server, settings: Settings) -> None:
+    consumer, answer = await following(server, max_wait_ms=20_000)
+    async with Engine.open(settings) as other:
+        await other.topics._deletions.drop(other.topics.all()["orders"])
+    async with asyncio.timeout(10):
+        assert (await answer).error_code
+    consumer.close()
+
+
 @pytest.mark.parametrize("commit", [True, False])
 async def test_read_committed_waits_for_the_end_of_a_transaction(server: Server, commit: bool) -> None:
     producer = TransactionalProducer(server.engine, "shop")
