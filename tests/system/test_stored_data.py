@@ -71,6 +71,8 @@ def quotas_of(fact: str) -> Any:
 
 def differences(before: Any, now: Any, place: str = "") -> list[str]:
     """Where facts differ. pytest's own comparison would be long."""
+    if place.endswith("/groups/open offsets"):  # it has none after the abort, so a worker can delete it at any time
+        before, now = (each["offsets"] if each else [] for each in (before, now))
     if isinstance(before, dict) and isinstance(now, dict):
         names = sorted(before.keys() | now.keys())
         return [each for name in names for each in differences(before.get(name), now.get(name), f"{place}/{name}")]

@@ -302,7 +302,7 @@ async def test_other_sends_fail_with_the_reason(
         registry.fault = None
         monkeypatch.setattr(topic_schema, "REJECTED_S", 0)
         await asyncio.gather(*(orders.send(Order(id, 5)) for id in range(10)))
-        assert len(registry.requests) == registry.failed + 1
+        assert len(registry.requests) - registry.failed in (1, 2)  # that of the first send can also arrive only now
         registry.fault = "close"
         await orders.send(Order(1, 5))  # it needs the registry only once
 
