@@ -143,7 +143,9 @@ class Scene:
         doubtful = {number for each in self.members for number in each.doubtful}
         assert {number for number, count in times.items() if count > 1} <= doubtful
         assert self.ends() == [len(range(partition, sent, PARTITIONS)) for partition in range(PARTITIONS)]
-        assert self.committed() == self.ends()
+        for partition, (offset, end) in enumerate(zip(self.committed(), self.ends(), strict=True)):
+            assert offset <= end  # a rebalance can reject the last commit, and no later record repeats it
+            assert set(range(partition, sent, PARTITIONS)[max(0, offset) :]) <= doubtful
 
 
 @contextmanager
