@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import struct
 
-from redbroker.wire.record_set import Record
-from redbroker.wire.records import build_batch
+from redbroker.wire.record_set import Record, join_records
+from redbroker.wire.records import CONTROL, TRANSACTIONAL, batch_of_payload
 
 __all__ = ["marker_batch"]
 
 KEY, VALUE = struct.Struct(">hh"), struct.Struct(">hi")
+ABORT, COMMIT = (bytes(join_records([Record(0, 0, KEY.pack(0, kind), VALUE.pack(0, 0))], 0)[0]) for kind in (0, 1))
 
 
 def marker_batch(producer_id: int, producer_epoch: int, *, commits: bool, now_ms: int) -> bytes:
     """The control batch that commits or aborts the open transaction of a producer."""
-    record = Record(0, now_ms, KEY.pack(0, commits), VALUE.pack(0, 0))
-    return build_batch(
-        [record], producer_id=producer_id, producer_epoch=producer_epoch, transactional=True, control=True
-    )
+    return batch_of_payload(
+        COMMIT if commits else ABORT, 1, 0, now_ms, now_ms, producer_id=producer_id, producer_epoch=producer_epoch,
+        flags=TRANSACTIONAL | CONTROL,
+    )  # fmt: skip
