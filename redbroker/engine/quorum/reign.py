@@ -101,7 +101,7 @@ class Reign:
             return await self._push()
 
     async def renew(self) -> bool:
-        """Send the heartbeat: the present entry. Returns False if the reign has ended."""
+        """Send the heartbeat: the number of the present entry. Returns False if the reign has ended."""
         async with self._changing:
             return not self.ended and await self._push()
 
@@ -128,7 +128,9 @@ class Reign:
 
         async def store(voter: int, address: str) -> None:
             nonlocal rejected
-            command = ("STORE", self.state.cluster_id, voter, entry.term, self.name, entry.version, entry.state)
+            known = leadership.has_entry(voter) and address not in self._voters.errors
+            state = "" if known and entry.version == leadership.version else entry.state
+            command = ("STORE", self.state.cluster_id, voter, entry.term, self.name, entry.version, state)
             reply = await self._voters.ask(address, *command)
             if reply and reply[0]:
                 missing.discard(voter)

@@ -38,6 +38,7 @@ class Leadership:
         self.elected = False
         self.version = 0
         self._newest = Entry()
+        self._entry = Entry()
         self._votes: set[int] = set()
         self._stored: set[int] = set()  # the voters that have `version`
 
@@ -59,7 +60,13 @@ class Leadership:
     def entry(self) -> Entry:
         """The entry that all voters must store now."""
         assert self.state is not None
-        return Entry(self.term, self.version, self.state.to_json())
+        if self._entry.version != self.version or not self._entry.state:
+            self._entry = Entry(self.term, self.version, self.state.to_json())
+        return self._entry
+
+    def has_entry(self, voter: int) -> bool:
+        """Whether a voter has confirmed the present entry. Its heartbeats then need no state."""
+        return voter in self._stored
 
     @property
     def stored(self) -> bool:

@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from redbroker.engine.quorum.reign import Reign, VoterConnections, claim
+from redbroker.engine.quorum.reign import Reign, VoterConnections, _running, claim
 from redbroker.engine.quorum.voter_file import VoterFile
 from redbroker.engine.quorum.voter_server import VoterServer
 from redbroker.engine.redis.target import Access
 from redbroker.machines.quorum.state import QuorumState, Shard
+from tests.support.waiting import until
 
 STATE = QuorumState("c1", {1: "1", 2: "2", 3: "3"}, (Shard("d:1", ("d:1",), {"d:1": "run"}),))
 
@@ -26,9 +27,12 @@ class Local(VoterConnections):
         self.files = [VoterFile(folder / address) for address in STATE.voters.values()]
         self.servers = {str(number): VoterServer(file, lambda: 1e9) for number, file in enumerate(self.files, 1)}
         self.late = 0
+        self.states: list[str] = []  # of each STORE
 
     async def ask(self, voter: str, *command: Any) -> Any:
         name, *arguments = (str(word).encode() for word in command)
+        if name == b"STORE":
+            self.states.append(command[-1])
         if self.late:
             self.late -= 1
             await asyncio.sleep(0.01)
@@ -64,3 +68,25 @@ async def test_late_replies_do_not_end_a_reign_but_a_newer_one_does(voters: Loca
     assert not await first.renew()
     voters.late = 1_000
     assert not await second.renew()
+
+
+async def test_a_heartbeat_has_the_state_only_for_a_voter_that_may_lack_it(voters: Local) -> None:
+    for number, address in STATE.voters.items():
+        await voters.ask(address, "JOIN", "c1", number, STATE.to_json())
+    reign = await leader(voters, 1)
+
+    async def heartbeat() -> list[str]:
+        await until(lambda: not _running)  # a majority does not wait for the third voter
+        voters.states.clear()
+        assert await reign.renew()
+        return sorted(voters.states)
+
+    assert await heartbeat() == ["", "", ""]
+    voters.errors["2"] = "ERR STORE has a wrong argument"
+    *_, first = await heartbeat()
+    assert await heartbeat() == ["", "", STATE.to_json()]
+    assert max(voters.states) is first, "it is encoded once"
+    voters.errors.clear()
+    voters.late = 1
+    assert await reign.change(lambda state: state.with_event(1, "one more"))
+    assert await heartbeat() == ["", "", reign.state.to_json()]
