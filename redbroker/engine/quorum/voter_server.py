@@ -3,10 +3,11 @@
     AUTH password                                    if the voters have a password
     PING                                             for health checks
     STATUS                                           member, term, leader, newest entry; see `read_status`
+    STATUS digest                                    the same, and 1 if it is current; state 0 if it has this digest
     JOIN cluster_id voter state                      become a voter of a cluster; only if it belongs to none
     LEAVE cluster_id voter                           forget everything
     VOTE cluster_id voter term candidate quiet_ms    [1, entry term, version, state] or [0, term, leader]
-    STORE cluster_id voter term leader version state [1] or [0, term, leader]
+    STORE cluster_id voter term leader version state [1] or [0, term, leader]; no state is needed if the voter has it
     RESIGN cluster_id voter term leader              [1]; the leader ends its term, so others may try at once
 
 `redis-cli -p 6400 STATUS` works, too. A voter answers VOTE and STORE only if both ids are its own: a voter whose disk
@@ -25,7 +26,7 @@ from typing import Any, TypeVar
 from redbroker.engine.quorum.voter_file import Member, VoterFile
 from redbroker.engine.quorum.voter_port import CommandError
 from redbroker.machines.quorum.state import QuorumState
-from redbroker.machines.quorum.voter import Entry, Rejected, Voter
+from redbroker.machines.quorum.voter import Entry, Rejected, Voter, digest_of
 from redbroker.timeouts import timeout
 
 log = logging.getLogger(__name__)
@@ -38,6 +39,8 @@ QUIET_MS_MAX = 60_000
 SILENT_MS_MAX = 1_000_000_000
 NAME_BYTES_MAX = 64
 DIGITS_MAX = 19
+CURRENT_MS = 500
+"""A voter is current for so long after a heartbeat. The leader sends one every 0.3 s."""
 BUSY_S = 1.0
 """How long a command waits for the disk."""
 
@@ -51,6 +54,7 @@ class VoterServer:
         self.voter.renewed_ms = clock_ms()  # a leader may be active
         self._changing = asyncio.Lock()
         self._disk_error = ""
+        self._current_until_ms = float("-inf")
 
     @property
     def silent_ms(self) -> float:
@@ -66,6 +70,9 @@ class VoterServer:
                 return b"OK"
             case "STATUS", []:
                 return self._status()
+            case "STATUS", [digest]:
+                *fields, text = self._status()
+                return [*fields, 0 if digest == digest_of(text) else text, self._clock_ms() < self._current_until_ms]
             case "JOIN", [cluster_id, voter, state]:
                 return await self._alone(self._join(_member(cluster_id, voter), state))
             case "LEAVE", [cluster_id, voter]:
@@ -75,7 +82,10 @@ class VoterServer:
                 return await self._alone(self._change(_member(cluster_id, voter), vote))
             case "STORE", [cluster_id, voter, term, leader, version, state]:
                 store = partial(self._store, term, leader, version, state)
-                return await self._alone(self._change(_member(cluster_id, voter), store))
+                reply = await self._alone(self._change(_member(cluster_id, voter), store))
+                if reply[0]:
+                    self._current_until_ms = self._clock_ms() + CURRENT_MS
+                return reply
             case "RESIGN", [cluster_id, voter, term, leader]:
                 resign = partial(Voter.resign, term=_number(term, self.voter.term), leader=_name(leader))
                 return await self._alone(self._change(_member(cluster_id, voter), resign))
@@ -144,6 +154,7 @@ class VoterServer:
         return [1, *(result or ())]
 
     async def _save(self, member: Member, voter: Voter) -> None:
+        self._current_until_ms = float("-inf")  # other voters may store it earlier
         try:
             await asyncio.to_thread(self._file.save, member, voter)
         except OSError as error:

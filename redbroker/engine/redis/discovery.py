@@ -3,6 +3,9 @@
 All known servers are asked at once. After the first reply, others have a short time to reply too. The reply with the
 highest configuration epoch is used, so a node that has missed a failover does not decide. Without a cluster there
 are no epochs: two masters are an error, because one of them lacks the newer records.
+
+A process that knows the masters asks only one voter, and not their leader, which has enough to do. It asks the others,
+too, unless this voter replies at once that it is current. A state that the process has is not sent again.
 """
 
 from __future__ import annotations
@@ -10,7 +13,8 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import lru_cache
 from typing import Any
 
 import hiredis
@@ -31,7 +35,7 @@ from redbroker.engine.storage import Address, Argument, StorageError, parse_hash
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.quorum.report import QuorumReport, VoterStatus
 from redbroker.machines.quorum.state import QuorumState
-from redbroker.machines.quorum.voter import Entry
+from redbroker.machines.quorum.voter import Entry, digest_of
 from redbroker.timeouts import timeout
 
 ASKED_MAX = 8
@@ -41,6 +45,10 @@ TIMEOUT_S = 2.0
 REASON_S = 0.1  # a request that has timed out can still report why
 CLIENTS_MAX = 32
 CLIENT_TIMEOUT_S = 0.5
+VOTERS_MAX = 64
+
+_statuses: dict[Address, VoterStatus] = {}
+"""The last reply of each voter to this process."""
 
 
 async def discover(target: Target, known: Iterable[Address] = (), *, timeout_s: float = TIMEOUT_S) -> Topology:
@@ -51,7 +59,7 @@ async def discover(target: Target, known: Iterable[Address] = (), *, timeout_s: 
     if target.sentinel:
         return await _best(target.seeds, [_ask_sentinel(seed, target, timeout_s) for seed in target.seeds], timeout_s)
     if target.voters:
-        return await _best(target.seeds, [_ask_voter(seed, target, timeout_s) for seed in target.seeds], timeout_s)
+        return await _ask_voters(target, _a_follower(target.seeds) if known else None, timeout_s)
     addresses = list(dict.fromkeys((*target.seeds, *known)))
     random.shuffle(addresses)
     addresses = addresses[:ASKED_MAX]
@@ -59,10 +67,13 @@ async def discover(target: Target, known: Iterable[Address] = (), *, timeout_s: 
 
 
 async def _best(
-    addresses: Iterable[Address], requests: Iterable[Coroutine[Any, Any, Topology]], timeout_s: float
+    addresses: Iterable[Address],
+    requests: Iterable[Awaitable[Topology]],
+    timeout_s: float,
+    enough: Callable[[], bool] = bool,
 ) -> Topology:
-    """Run all requests, and return the topology with the highest epoch."""
-    tasks = {asyncio.create_task(request): address for address, request in zip(addresses, requests, strict=True)}
+    """Run all requests, and return the topology with the highest epoch. `enough`: no other reply is needed."""
+    tasks = {asyncio.ensure_future(request): address for address, request in zip(addresses, requests, strict=True)}
     pending: set[asyncio.Task[Topology]] = set(tasks)
     found: list[Topology] = []
     failed: list[tuple[Address, Exception]] = []
@@ -74,7 +85,7 @@ async def _best(
             if not done:
                 break
             _collect(done, tasks, found, failed)
-        if pending and found:
+        if pending and found and not enough():
             left_s = OTHER_MASTERS_S if found[0].replication_id else OTHER_REPLIES_S
             done, pending = await asyncio.wait(pending, timeout=left_s)
             _collect(done, tasks, found, failed)
@@ -255,12 +266,23 @@ async def _ask_sentinel(address: Address, target: Target, timeout_s: float) -> T
 
 async def read_status(address: Address, access: Access, timeout_s: float = TIMEOUT_S) -> VoterStatus:
     """Ask one voter. Raises OSError or `StorageError`."""
-    (reply,) = await ask(address, access, ("STATUS",), timeout_s=timeout_s, optional=1)
-    if reply is None:
+    last = _statuses.get(address)
+    known = last.entry.state if last else ""
+    async with connected(address, access, timeout_s) as connection, timeout(timeout_s):
+        (reply,) = await connection.ask(("STATUS", digest_of(known)))
+        if isinstance(reply, hiredis.ReplyError):  # a voter up to 0.6
+            (reply,) = await connection.ask(("STATUS",))
+    if isinstance(reply, hiredis.ReplyError):
         raise StorageError(ErrorCode.INVALID_CONFIG, f"{address} is no voter. fix: name the ports of the voters")
-    cluster_id, voter, term, leader, silent_ms, entry_term, version, state = reply
-    entry = Entry(entry_term, version, state.decode())
-    return VoterStatus(cluster_id.decode(), voter, term, leader.decode(), silent_ms, entry)
+    if isinstance(reply, Exception):
+        raise reply
+    cluster_id, voter, term, leader, silent_ms, entry_term, version, state, *more = reply
+    entry = Entry(entry_term, version, known if state == 0 else state.decode())
+    status = VoterStatus(cluster_id.decode(), voter, term, leader.decode(), silent_ms, entry, more[:1] == [1])
+    if len(_statuses) >= VOTERS_MAX:
+        _statuses.clear()
+    _statuses[address] = status
+    return status
 
 
 async def read_report(known: QuorumState, access: Access, timeout_s: float = TIMEOUT_S) -> QuorumReport:
@@ -294,13 +316,45 @@ async def read_report(known: QuorumState, access: Access, timeout_s: float = TIM
     )
 
 
-async def _ask_voter(address: Address, target: Target, timeout_s: float) -> Topology:
-    """Read the masters from a voter."""
-    status = await read_status(address, target.seed_access, timeout_s)
-    state = status.state
-    if state is None:
+def _a_follower(voters: Sequence[Address]) -> Address | None:
+    """Any voter but the leader. None if the last replies were not of one cluster: then all must be compared."""
+    known = {address: status for address in voters if (status := _statuses.get(address)) and status.cluster_id}
+    if len({status.cluster_id for status in known.values()}) != 1:
+        return None
+    leader = max(known.values(), key=lambda status: status.term).leader.partition(":")[0]
+    followers = [each for each in voters if each not in known or str(known[each].voter) != leader]
+    return random.choice(followers or voters)
+
+
+async def _ask_voters(target: Target, first: Address | None, timeout_s: float) -> Topology:
+    """Read the masters from the voter `first`. Without one, or if it is slow or not current, read them from all."""
+    current = False
+
+    async def read(address: Address) -> Topology:
+        nonlocal current
+        status = await read_status(address, target.seed_access, timeout_s)
+        topology = _topology_of(status.entry)
+        current |= status.current and first is not None
+        return topology
+
+    asked = {first: asyncio.create_task(read(first))} if first else {}
+    try:
+        if first:
+            await asyncio.wait(asked.values(), timeout=OTHER_REPLIES_S)
+            if current:
+                return asked[first].result()
+        voters = dict.fromkeys(target.seeds)
+        return await _best(voters, [asked.get(each) or read(each) for each in voters], timeout_s, lambda: current)
+    finally:
+        await stop(*(task for task in asked.values() if not task.done()))
+
+
+@lru_cache(4)
+def _topology_of(entry: Entry) -> Topology:
+    """The masters in the entry of a voter."""
+    if not entry.state:
         raise ConnectionError("this voter belongs to no cluster: run `redbroker cluster init`")
-    epoch = status.entry.term << 32 | status.entry.version
+    state, epoch = QuorumState.from_json(entry.state), entry.term << 32 | entry.version
     masters = tuple(
         Master(
             read_address(shard.master),

@@ -25,6 +25,8 @@ class VoterStatus(NamedTuple):
     silent_ms: int
     """The time since the leader has stored something there."""
     entry: Entry
+    current: bool = False
+    """It has just confirmed a heartbeat, so other voters are unlikely to know more. Voters up to 0.6 do not say it."""
 
     @property
     def state(self) -> QuorumState | None:

@@ -15,7 +15,9 @@ The term and the entry must be on disk before the voter replies.
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import NamedTuple
 
 
@@ -28,6 +30,12 @@ class Entry(NamedTuple):
 
 
 NOTHING = Entry()
+
+
+@lru_cache(8)
+def digest_of(state: str) -> bytes:
+    """Identifies the text of a state, so that a process which has it need not receive it again."""
+    return hashlib.sha256(state.encode()).hexdigest().encode()
 
 
 class Rejected(NamedTuple):

@@ -15,6 +15,7 @@ from redbroker.engine.quorum.voter_file import VoterFile
 from redbroker.engine.quorum.voter_port import CommandError
 from redbroker.engine.quorum.voter_server import STEP_MAX, VoterServer
 from redbroker.machines.quorum.state import QuorumState, Shard
+from redbroker.machines.quorum.voter import digest_of
 
 STATE = QuorumState("c1", {1: "a:1", 2: "b:1", 3: "c:1"}, (Shard("d:1", ("d:1",), {"d:1": "run"}),)).to_json().encode()
 NOW_MS = 1e9
@@ -123,3 +124,33 @@ async def test_a_change_ends_although_its_client_disconnects(voter: VoterServer)
     await asyncio.sleep(0)
     first.cancel()
     assert await run(voter, "VOTE c1 2 7 3:b 0") == [0, 7, "1:a"]
+
+
+async def test_a_state_is_sent_only_to_those_who_lack_it(voter: VoterServer) -> None:
+    await run(voter, "JOIN c1 2", STATE)
+    plain = ["c1", 2, 0, "", 0, 0, 1, STATE.decode()]
+    assert await run(voter, "STATUS") == plain, "workers up to 0.6 need exactly these"
+    assert await run(voter, "STATUS other") == [*plain, False]
+    assert await run(voter, "STATUS", digest_of(STATE.decode())) == [*plain[:-1], 0, False]
+
+
+async def test_a_voter_is_current_only_just_after_it_has_confirmed_a_heartbeat(
+    voter: VoterServer, tmp_path: Path
+) -> None:
+    async def current() -> object:
+        return (await run(voter, "STATUS x"))[-1]  # type: ignore[index]
+
+    await run(voter, "JOIN c1 2", STATE)
+    await run(voter, "STORE c1 2 7 1:a 2", STATE)
+    assert await current()
+    voter._clock_ms = lambda: NOW_MS + voter_server.CURRENT_MS
+    assert await run(voter, "STORE c1 2 6 3:b 2", STATE) == [0, 7, "1:a"]
+    assert not await current()
+    assert await run(voter, "STORE c1 2 7 1:a 2", b"") == [1]
+    assert await current()
+    with pytest.raises(ValueError):
+        await run(voter, "STORE c1 2 7 1:a 3", b"")
+    (tmp_path / "voter.new").symlink_to("/dev/full")
+    with pytest.raises(CommandError, match="DISK"):
+        await run(voter, "STORE c1 2 7 1:a 3", STATE)
+    assert not await current()

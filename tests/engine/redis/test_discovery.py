@@ -1,14 +1,25 @@
-"""Masters are found through Sentinel and through any reachable node of a cluster."""
+"""Masters are found through Sentinel, through voters, and through any reachable node of a cluster."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 
 from redbroker.config import Settings
+from redbroker.engine.quorum.port_access import PortAccess
+from redbroker.engine.quorum.voter_port import CommandError, VoterPort
+from redbroker.engine.redis import discovery
+from redbroker.engine.redis.discovery import discover
 from redbroker.engine.redis.storage import RedisStorage
-from redbroker.engine.storage import StorageError, parse_info
+from redbroker.engine.redis.target import Access, Target
+from redbroker.engine.storage import Address, StorageError, parse_info
+from redbroker.machines.quorum.state import QuorumState, Shard
+from redbroker.machines.quorum.voter import digest_of
+from tests.support.background import running
 from tests.support.clusters import SLOTS, Cluster, a_master, a_sentinel
 from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, opened
@@ -85,3 +96,78 @@ async def test_an_unreachable_storage_is_logged_once(caplog: pytest.LogCaptureFi
                 storage.refresh_soon()
                 await until(lambda: storage._refreshing is None)
     assert len([line for line in caplog.messages if "masters of Redis cannot be determined" in line]) == 1
+
+
+class FakeVoter:
+    """A voter whose leader is voter 1. The master in its state has the version as its port."""
+
+    def __init__(self, number: int) -> None:
+        self.number, self.cluster_id, self.version = number, "c", 1
+        self.current, self.old, self.hangs = True, False, False
+        self.asked = self.states_sent = 0
+
+    async def run(self, name: str, arguments: list[bytes]) -> Any:
+        if name != "STATUS":
+            return b"OK"
+        if self.old and arguments:
+            raise CommandError("ERR this is a voter of RedBroker, no Redis server")
+        self.asked += 1
+        if self.hangs:
+            await asyncio.Event().wait()
+        master = f"127.0.0.1:{self.version}"
+        state = QuorumState(self.cluster_id, {}, (Shard(master, (master,), {}),)).to_json()
+        same = arguments == [digest_of(state)]
+        self.states_sent += not same
+        fields = [self.cluster_id, self.number, 1, "1:a", 0, 1, self.version, 0 if same else state]
+        return fields if self.old else [*fields, self.current]
+
+
+@contextlib.asynccontextmanager
+async def three_voters() -> AsyncIterator[tuple[Target, list[FakeVoter]]]:
+    voters = [FakeVoter(number) for number in (1, 2, 3)]
+    ports = [VoterPort(PortAccess(Access()), voter.run) for voter in voters]
+    seeds = tuple(Address(*port.listen("127.0.0.1", 0)) for port in ports)
+    async with running(ports[0].accept), running(ports[1].accept), running(ports[2].accept):
+        yield Target(seeds, Access(), voters=True), voters
+
+
+KNOWN = [Address("127.0.0.1", 1)]
+
+
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No voter counts as slow on a busy machine, and no earlier test is remembered."""
+    monkeypatch.setattr(discovery, "OTHER_REPLIES_S", 1.0)
+    monkeypatch.setattr(discovery, "_statuses", {})
+
+
+@pytest.mark.usefixtures("patient")
+async def test_while_all_is_well_one_follower_is_asked_and_sends_no_state() -> None:
+    async with three_voters() as (target, (leader, second, third)):
+        first = await discover(target)
+        for _ in range(40):
+            assert await discover(target, KNOWN) is first
+        assert (leader.asked, second.asked + third.asked) == (1, 42)
+        assert min(second.asked, third.asked) > 1
+        assert [each.states_sent for each in (leader, second, third)] == [1, 1, 1]
+        second.version = third.version = 2
+        assert (await discover(target, KNOWN)).masters[0].address.port == 2
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize(("name", "value"), [("current", False), ("old", True), ("hangs", True)])
+async def test_all_voters_are_asked_if_a_follower_may_be_behind(name: str, value: bool) -> None:
+    async with three_voters() as (target, (leader, *followers)):
+        await discover(target)
+        leader.version = 2
+        for follower in followers:
+            setattr(follower, name, value)
+        assert (await discover(target, KNOWN)).masters[0].address.port == 2
+
+
+@pytest.mark.usefixtures("patient")
+async def test_a_process_does_not_alternate_between_the_voters_of_two_clusters() -> None:
+    async with three_voters() as (target, (leader, second, third)):
+        leader.version, second.version, third.cluster_id = 2, 2, "other"
+        for _ in range(20):
+            assert (await discover(target, KNOWN)).masters[0].address.port == 2
