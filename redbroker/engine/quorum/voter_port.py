@@ -7,7 +7,6 @@ number of connections are limited, and if there are too many, the one that was i
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import logging
 import socket
@@ -15,7 +14,6 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from redbroker.engine.quorum.port_access import PortAccess
-from redbroker.timeouts import timeout
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +38,26 @@ HANDSHAKE_PAUSE_S = 0.002
 
 class CommandError(Exception):
     """The reply is this error."""
+
+
+class Deadline:
+    """Cancels the present task at `at_s`. A timer for each wait would cost more than the command.
+
+    One timer checks it every `LOGIN_S` or at `at_s`, so an earlier time than that is noticed late.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._task: Any = asyncio.current_task()
+        self.at_s = self._loop.time() + LOGIN_S
+        self.timer = self._loop.call_at(self.at_s, self._check)
+
+    def _check(self) -> None:
+        left_s = self.at_s - self._loop.time()
+        if left_s > 0:
+            self.timer = self._loop.call_later(min(left_s, LOGIN_S), self._check)
+        else:
+            self._task.cancel()
 
 
 class VoterPort:
@@ -98,31 +116,38 @@ class VoterPort:
         loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(limit=UNKNOWN_BYTES_MAX)
         protocol = asyncio.StreamReaderProtocol(reader)
         transport: asyncio.Transport | None = None
+        deadline: Deadline | None = None
         try:
             self._access.refresh()
             tls = self._access.tls
             transport, _ = await loop.connect_accepted_socket(
                 lambda: protocol, client, ssl=tls, ssl_handshake_timeout=LOGIN_S if tls else None
             )
-            await self._answer(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
+            deadline = Deadline()
+            await self._answer(reader, asyncio.StreamWriter(transport, protocol, reader, loop), deadline)
         except (OSError, EOFError, ValueError, TimeoutError, asyncio.LimitOverrunError):
             pass  # it has closed the connection, is silent, or sends something else than commands
         finally:
+            if deadline is not None:
+                deadline.timer.cancel()
             if transport is None:
                 client.close()
             else:
                 transport.abort()
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, deadline: Deadline) -> None:
         known = self._access.open_to_anyone
         own: Any = asyncio.current_task()
-        login_ends = asyncio.get_running_loop().time() + LOGIN_S
+        clock, login_ends_s = asyncio.get_running_loop().time, deadline.at_s
+
+        def allow(seconds: float) -> None:
+            deadline.at_s = clock() + seconds if known else login_ends_s
+
         while True:
-            left_s = IDLE_S if known else login_ends - asyncio.get_running_loop().time()
-            async with timeout(left_s):
-                line = await reader.readuntil(b"\r\n")
-            async with timeout(LOGIN_S):
-                name, *arguments = await self._read_command(line, reader, BYTES_MAX if known else UNKNOWN_BYTES_MAX)
+            allow(IDLE_S)
+            line = await reader.readuntil(b"\r\n")
+            allow(LOGIN_S)
+            name, *arguments = await self._read_command(line, reader, BYTES_MAX if known else UNKNOWN_BYTES_MAX)
             command = name.decode(errors="replace").upper()
             if command == "AUTH":
                 known = self._access.open_to_anyone or self._access.accepts(arguments[-1] if arguments else b"")
@@ -130,14 +155,15 @@ class VoterPort:
             elif not known:
                 reply = CommandError("NOAUTH this voter needs a password")
             else:
+                allow(IDLE_S)
                 reply = await self._reply(command, arguments)
                 if self._connections.pop(own, 0) is None:
                     self._connections[own] = None  # the last one that is closed
             if writer.is_closing():
                 return
             writer.write(encode_reply(reply))
-            async with timeout(LOGIN_S):
-                await writer.drain()
+            allow(LOGIN_S)
+            await writer.drain()
             await asyncio.sleep(0)  # a client that sends many commands at once must not keep out the others
 
     async def _reply(self, command: str, arguments: list[bytes]) -> Any:
@@ -156,8 +182,12 @@ class VoterPort:
         command = []
         for _ in range(_length(line, b"*", ARGUMENTS_MAX)):
             length = _length(await reader.readuntil(b"\r\n"), b"$", bytes_max)
-            async with self._large if length > LARGE_BYTES else contextlib.nullcontext():
-                command.append((await reader.readexactly(length + 2))[:-2])
+            if length > LARGE_BYTES:
+                async with self._large:
+                    argument = await reader.readexactly(length + 2)
+            else:
+                argument = await reader.readexactly(length + 2)
+            command.append(argument[:-2])
         if not command:
             raise ValueError("an empty command")
         return command

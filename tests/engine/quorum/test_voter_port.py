@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -83,6 +84,15 @@ async def test_slow_clients_are_disconnected(monkeypatch: pytest.MonkeyPatch) ->
         assert await exchange(port, PING + b"*2\r\n$4\r\nST") == PONG
     async with a_port(Access(password="secret")) as port:
         assert await exchange(port, b"") == b""
+
+
+async def test_a_client_that_has_logged_in_may_be_idle_for_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(voter_port, "LOGIN_S", 0.1)
+    monkeypatch.setattr(voter_port, "IDLE_S", 0.5)
+    async with a_port() as port:
+        began_s = time.monotonic()
+        assert await exchange(port, PING) == PONG
+        assert time.monotonic() - began_s >= 0.5
 
 
 async def test_of_too_many_connections_the_idle_ones_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
