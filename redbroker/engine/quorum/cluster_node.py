@@ -45,13 +45,22 @@ class ClusterNode(NamedTuple):
 
 def read_myself(reply: bytes) -> ClusterNode:
     """Read the line about the server itself in its CLUSTER NODES reply."""
-    lines = [line.split(" ") for line in reply.decode().splitlines()]
-    node, _, _, master, _, _, _, _, *served = next(words for words in lines if "myself" in words[2])
-    follows = next((_names(words[1]) for words in lines if words[0] == master), frozenset())
+    node, _, _, master, _, _, _, _, *served = _line_with(reply, b" myself,")
+    followed = _line_with(b"\n" + reply, b"\n%b " % master.encode())
+    follows = _names(followed[1]) if followed else frozenset()
     ranges = (word.partition("-") for word in served if word[0] != "[")
     moving = (word[1:].partition("->-")[0] for word in served if "->-" in word)
     slots = tuple((int(first), int(last or first)) for first, _, last in ranges)
     return ClusterNode(node, master, follows, slots, frozenset(map(int, moving)))
+
+
+def _line_with(reply: bytes, part: bytes) -> list[str]:
+    """The words of the line in which `part` ends, or none. A large cluster has hundreds of other lines."""
+    found = reply.find(part)
+    if found < 0:
+        return []
+    start, end = reply.rfind(b"\n", 0, found + 1) + 1, reply.find(b"\n", found + 1)
+    return reply[start : end if end > 0 else None].decode().split()
 
 
 def serves_slots(reply: bytes, node: bytes) -> bool:

@@ -6,12 +6,14 @@
 
 For each shard it repeats: look at the servers (`observer.py`), decide (`redbroker/machines/quorum/shard.py`), then
 store the decision at the voters (`reign.py`) or carry it out (`orders.py`).
+
+With more than `BUSY_SHARDS` shards, a healthy one rests: its servers are looked at less often. A closed connection, a
+late reply or anything to do ends the rest, and the decision then waits for a new look at each server.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import random
 import time
@@ -20,7 +22,7 @@ from dataclasses import replace
 
 from redbroker.background import stop
 from redbroker.engine.quorum.cluster_node import list_key
-from redbroker.engine.quorum.observer import LOOK_S, Observer
+from redbroker.engine.quorum.observer import LOOK_S, RECENT_S, Observer
 from redbroker.engine.quorum.orders import Fenced, Orders
 from redbroker.engine.quorum.reign import Reign, VoterConnections, claim
 from redbroker.engine.quorum.voter_server import VoterServer
@@ -31,7 +33,6 @@ from redbroker.machines.quorum.leader import is_majority
 from redbroker.machines.quorum.mirror import mirror
 from redbroker.machines.quorum.shard import Follow, JoiningCopies, Lead, Seen, Step, Store, decide
 from redbroker.machines.quorum.state import QuorumState, Shard
-from redbroker.timeouts import timeout
 
 log = logging.getLogger(__name__)
 
@@ -39,11 +40,17 @@ QUIET_MS = 1_200
 """Without a heartbeat for so long, another keeper may lead."""
 UNREACHED_MS = 4_000
 HEARTBEAT_S = 0.3
-RECENT_S = 0.3
-"""If the master is silent, other servers must have replied so recently. Otherwise it is the keeper that is cut off."""
 BLIND_PAUSE_S = 3.0
 ERROR_PAUSE_S = 0.5
 WATCHED_MAX = 32
+BUSY_SHARDS = 10
+LOOKS_MIN = 4
+"""Fewest looks at a server within `copy_timeout_ms`."""
+
+
+def rest_s(shards: int, late_s: float) -> float:
+    """The time between two looks at the servers of a healthy shard."""
+    return max(LOOK_S, min(LOOK_S * (shards / BUSY_SHARDS), late_s / LOOKS_MIN))
 
 
 class Keeper:
@@ -136,6 +143,9 @@ class ShardKeeper:
         self._followed: dict[str, Seen | None] = {}
         self._foreign: dict[str, str] = {}  # the copies that reject orders, and why
         self._changed = asyncio.Event()
+        self._rest_s = rest_s(len(state.shards), late_s)
+        self._rests = False
+        self._watches: Shard | None = None  # for which the observers were started
 
     @property
     def sees_servers(self) -> bool:
@@ -151,10 +161,7 @@ class ShardKeeper:
         try:
             while True:
                 self._watch_copies()
-                with contextlib.suppress(TimeoutError):
-                    async with timeout(LOOK_S):
-                        await self._changed.wait()
-                self._changed.clear()
+                await self._wait()
                 ready = all(self._observers[copy].ready for copy in self._shard.copies)
                 if ready and not self._reign.ended:
                     try:
@@ -165,6 +172,33 @@ class ShardKeeper:
         finally:
             self._stop_watching()
 
+    async def _wait(self) -> None:
+        """Wait for the next look at the master, or until that is overdue."""
+        late_s = self._rest_s + RECENT_S if self._rests else LOOK_S
+        timer = asyncio.get_running_loop().call_later(late_s, self._changed.set)
+        try:
+            await self._changed.wait()
+        finally:
+            timer.cancel()
+        self._changed.clear()
+
+    def _set_pace(self, shard: Shard, seen: dict[str, Seen | None], *, idle: bool) -> bool:
+        """Begin or end the rest. `idle`: there is nothing to do. Returns True if it has ended: `seen` is too old."""
+        if self._rest_s == LOOK_S:
+            return False
+        healthy = idle and all(
+            self._observers[copy].keeps_up if copy in shard.in_sync else found is None for copy, found in seen.items()
+        )
+        if healthy == self._rests:
+            return False
+        self._rests = healthy
+        for observer in self._observers.values():
+            if healthy:
+                observer.rest(self._rest_s)
+            else:
+                observer.hurry()
+        return not healthy
+
     def _stop_watching(self) -> None:
         for task in self._watching.values():
             task.cancel()
@@ -173,6 +207,9 @@ class ShardKeeper:
 
     def _watch_copies(self) -> None:
         state = self._reign.state
+        if self._watches is self._shard and not state.elections_by_redis:
+            return
+        self._watches = self._shard
         copies = (lambda: self._shard.copies) if state.redis_cluster else None
         if self._key != (key := list_key(state, self._shard)):
             self._stop_watching()
@@ -204,11 +241,14 @@ class ShardKeeper:
         state, shard = self._reign.state, self._shard
         seen = self._look(shard)
         if state.redis_cluster and await self._follow_slots(shard, seen):
+            self._set_pace(shard, seen, idle=False)
             return
         if state.elections_by_redis:
             steps = mirror(shard, self._reign.term, seen, self._joining)
         else:
             steps = decide(shard, state.copies_min, self._reign.term, seen, self._joining)
+        if self._set_pace(shard, seen, idle=not steps and not state.elections_by_redis):
+            return
         for step in steps:
             try:
                 match step:

@@ -3,16 +3,18 @@
 A closed connection is noticed at once, a silent server after `copy_timeout_ms`.
 
     INFO replication   role, replication id and offset; of a master: what each replica has acknowledged
+    INFO persistence   whether a replica's files have all that it has received
     INFO keyspace      whether it has data
     HMGET              the copy list
     WAIT               asks the replicas for their offsets; otherwise they report only once a second
     CLUSTER NODES      in a Redis Cluster: the master of a replica, and the slots of a master
+
+All observers look at the same moments, multiples of their pause: the process then wakes up once for all of them.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import re
 from collections import deque
@@ -22,8 +24,9 @@ from typing import Any
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.cluster_node import ClusterNode, read_myself, settings_of
 from redbroker.engine.redis.command import ControlCommand
-from redbroker.engine.redis.connection import CommandRejected, Connection, open_connection
+from redbroker.engine.redis.connection import CommandRejected, Connection, Owner, open_connection
 from redbroker.engine.redis.discovery import read_pairs
+from redbroker.engine.redis.resp import encode
 from redbroker.engine.redis.rights import CHECK, voter_questions
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import StorageError, parse_info, read_address
@@ -33,18 +36,26 @@ from redbroker.timeouts import timeout
 log = logging.getLogger(__name__)
 
 LOOK_S = 0.1
+RECENT_S = 0.3
+"""If the master is silent, other servers must have replied so recently. Otherwise it is the keeper that is cut off."""
 RETRY_S = 0.05
 REJECTED_PAUSE_S = 0.5
-NODE_S = 0.5
+NODE_S = 0.45
+EARLY_S = 0.005
+"""A timer may end so much too early."""
 Copies = Callable[[], Collection[str]]
-CLIENT = re.compile(r"^slave\d+:ip=([^,]+),port=(\d+),state=online,offset=(\d+)", re.M)
+CLIENT = re.compile(r"\nslave\d+:ip=([^,]+),port=(\d+),state=online,offset=(\d+)")
+FIELD = re.compile(
+    r"\n(role|master_(?:host|port|link_status|replid|repl_offset)|slave_repl_offset|aof_rewrite_in_progress):([^\r]*)"
+)
+INFO = encode(("INFO", "replication", "persistence", "keyspace"))
 SERVE = ("CONFIG", "SET", "replica-serve-stale-data", "yes")
 """Otherwise a replica without its master rejects all that is needed to make it the master."""
-NO_COPIES = 99
+WAIT = encode(("WAIT", 99, 1))
 """WAIT for more replicas than there are: it returns after its timeout of 1 ms."""
 
 
-class Observer:
+class Observer(Owner):
     """Watches one copy. `key` is that of the copy list. After each look at a master, `changed` is set.
 
     `copies` returns those of the shard. None: it is no Redis Cluster.
@@ -53,7 +64,8 @@ class Observer:
     def __init__(
         self, copy: str, access: Access, key: bytes, late_s: float, changed: asyncio.Event, copies: Copies | None
     ) -> None:
-        self._copy, self._access, self._key, self._late_s, self._changed = copy, access, key, late_s, changed
+        self._copy, self._access, self._late_s, self._changed = copy, access, late_s, changed
+        self._read_list = encode(("HMGET", key, "rid", "epoch", "term", "required"))
         self._copies = copies
         self.node: ClusterNode | None = None
         """What it has reported about itself in a Redis Cluster."""
@@ -63,31 +75,62 @@ class Observer:
         self._seen: Seen | None = None
         self._loop = asyncio.get_running_loop()
         self._started_s = self._loop.time()
-        self._replied_s = float("-inf")
+        self._silent_from_s = float("-inf")  # its last reply, or the end of the rest after it
+        self._pause_s = LOOK_S
+        self._wake = asyncio.Event()
+        self._awaited_until_s = float("-inf")  # after a rest, decisions wait for a new look
         self._refused = False
         self._ends: deque[tuple[float, int]] = deque()  # a master's offset over time
 
     @property
     def ready(self) -> bool:
         """Whether it is known if the server runs."""
-        return self._refused or self._seen is not None or self._loop.time() - self._started_s > self._late_s
+        now = self._loop.time()
+        known = self._seen is not None or now - self._started_s > self._late_s
+        return self._refused or (known and now > self._awaited_until_s)
+
+    @property
+    def keeps_up(self) -> bool:
+        """Whether a look is not overdue, and a master's replicas have what it had half of `copy_timeout_ms` ago."""
+        found, since_s = self.seen(RECENT_S), self._loop.time() - self._late_s / 2
+        if found is None or not found.acked:
+            return found is not None
+        return min(found.acked.values()) >= next((end for at_s, end in reversed(self._ends) if at_s <= since_s), 0)
 
     def seen(self, within_s: float) -> Seen | None:
         """What the server has reported, unless it refuses connections or has been silent for longer."""
-        return self._seen if self._loop.time() - self._replied_s <= within_s else None
+        return self._seen if self._loop.time() - self._silent_from_s <= within_s else None
+
+    def rest(self, pause_s: float) -> None:
+        """Look only once in `pause_s`. The longer pause does not count as silence of the server."""
+        self._pause_s = pause_s
+
+    def hurry(self) -> None:
+        """End the rest, and look at once."""
+        now = self._loop.time()
+        if self.seen(RECENT_S):
+            self._awaited_until_s = now + RECENT_S
+        self._pause_s, self._silent_from_s = LOOK_S, min(self._silent_from_s, now)
+        self._wake.set()
+
+    def lost(self, connection: Connection, error: Exception) -> None:
+        """The connection is closed: end the pause."""
+        super().lost(connection, error)
+        self._silent_from_s = min(self._silent_from_s, self._loop.time())
+        self._wake.set()
 
     async def run(self) -> None:
         """Look again and again. Never returns."""
         address = read_address(self._copy)
         while True:
             try:
-                connection = await open_connection(address, self._access, timeout_s=self._late_s)
+                connection = await open_connection(address, self._access, self, timeout_s=self._late_s)
             except (OSError, StorageError) as error:
                 self._failed(error)
                 if isinstance(error, ConnectionError):  # it refuses connections, or loads its data after a start
                     self._seen, self._refused = None, True
                     self._changed.set()
-                await asyncio.sleep(RETRY_S)
+                await self._pause(RETRY_S if self._pause_s == LOOK_S else self._pause_s)
                 continue
             try:
                 await self._watch(connection)
@@ -122,11 +165,21 @@ class Observer:
             await connection.request(("READONLY",), timeout_s=self._late_s)
         while not connection.closed.is_set():
             await self._look(connection, run_id, durable, prepared)
-            if self._seen and self._seen.is_master:
+            now = self._loop.time()
+            if (self._seen and self._seen.is_master) or now < self._awaited_until_s:
                 self._changed.set()
-            with contextlib.suppress(TimeoutError):
-                async with timeout(LOOK_S):
-                    await connection.closed.wait()
+            pause_s = self._pause_s - (now + EARLY_S) % self._pause_s + EARLY_S
+            self._silent_from_s, self._awaited_until_s = now + max(0.0, pause_s - LOOK_S), float("-inf")
+            if not connection.closed.is_set():
+                await self._pause(pause_s)
+
+    async def _pause(self, seconds: float) -> None:
+        self._wake.clear()
+        timer = self._loop.call_later(seconds, self._wake.set)
+        try:
+            await self._wake.wait()
+        finally:
+            timer.cancel()
 
     async def _check_rights(self, connection: Connection) -> None:
         """Log a missing right now: otherwise the next failover would show it."""
@@ -139,12 +192,8 @@ class Observer:
             )  # fmt: skip
 
     async def _look(self, connection: Connection, run_id: str, durable: bool, prepared: bool) -> None:
-        if self._seen and self._seen.acked:  # in the same packet; if it is a replica now, the reply is an error
-            connection.submit(ControlCommand(self._loop, "WAIT", NO_COPIES, 1))
-        asked = (("INFO", "replication"), ("INFO", "persistence"), ("INFO", "keyspace"))
-        text, files, keys = await connection.request(*asked, timeout_s=self._late_s)
-        copy_list = await self._read_list(connection)
-        info, now = parse_info(text), self._loop.time()
+        text, copy_list = await self._ask(connection)
+        info, now, empty = dict(FIELD.findall(text)), self._loop.time(), ":keys=" not in text
         if self._copies is not None:
             await self._read_node(
                 connection, f"{info['role']} {info.get('master_host')} {info.get('master_port')}", now
@@ -152,7 +201,7 @@ class Observer:
         list_epoch = int(copy_list[1] or 0)
         if info["role"] != "master":
             self._ends.clear()
-            rewriting = parse_info(files)["aof_rewrite_in_progress"] != "0"
+            rewriting = info["aof_rewrite_in_progress"] != "0"
             self._seen = Seen(
                 run_id,
                 is_master=False,
@@ -161,10 +210,10 @@ class Observer:
                 follows=self._master(info) if prepared else "",  # the order to follow also sets the names
                 connected=info["master_link_status"] == "up" and not rewriting,
                 epoch=list_epoch,
-                empty=not parse_info(keys),
+                empty=empty,
             )
         else:
-            acked = {f"{host}:{port}": int(offset) for host, port, offset in CLIENT.findall(text.decode())}
+            acked = {f"{host}:{port}": int(offset) for host, port, offset in CLIENT.findall(text)}
             replication_id, end = info["master_replid"], int(info["master_repl_offset"])
             rid, epoch, term, required = copy_list
             valid = rid == replication_id.encode()
@@ -178,23 +227,29 @@ class Observer:
                 on_time=self._on_time(acked, now, end),
                 settled=now - self._ends[0][0] >= self._late_s,
                 epoch=list_epoch,
-                empty=not parse_info(keys),
+                empty=empty,
                 list_of=(int(epoch), int(term)) if valid else None,
                 listed=frozenset((self._copy, *required.decode().split())) if valid else frozenset(),
             )
-        self._refused, self._replied_s, self.error = False, now, ""
+        self._refused, self.error = False, ""
 
-    async def _read_list(self, connection: Connection) -> Sequence[Any]:
-        """Read the copy list. In a Redis Cluster, its slot can have moved, and most masters can be unreachable."""
-        fields = ("HMGET", self._key, "rid", "epoch", "term", "required")
-        try:
-            (copy_list,) = await connection.request(fields, timeout_s=self._late_s)
-        except CommandRejected as error:
-            if not str(error).startswith(("MOVED", "ASK", "CLUSTERDOWN")):
-                raise
-            self._node_of = ("", 0.0)
-            return (None,) * 4
-        return copy_list  # type: ignore[no-any-return]
+    async def _ask(self, connection: Connection) -> tuple[str, Sequence[Any]]:
+        """Read INFO and the copy list in one round trip.
+
+        In a Redis Cluster, the slot of the list can have moved, and most masters can be unreachable.
+        """
+        if self._seen and self._seen.acked:  # if it is a replica now, the reply is an error
+            connection.submit(ControlCommand(self._loop, payload=WAIT))
+        connection.submit(info := ControlCommand(self._loop, payload=INFO))
+        connection.submit(listed := ControlCommand(self._loop, payload=self._read_list))
+        async with timeout(self._late_s):
+            copy_list, text = await listed, await info
+        if isinstance(copy_list, Exception) and str(copy_list).startswith(("MOVED", "ASK", "CLUSTERDOWN")):
+            copy_list, self._node_of = (None,) * 4, ("", 0.0)
+        for reply in (text, copy_list):
+            if isinstance(reply, Exception):
+                raise reply if isinstance(reply, OSError) else CommandRejected(str(reply))
+        return text.decode(errors="replace"), copy_list
 
     async def _read_node(self, connection: Connection, role: str, now: float) -> None:
         """Read CLUSTER NODES if the role has changed, or after `NODE_S`."""
@@ -211,6 +266,8 @@ class Observer:
 
     def _on_time(self, acked: dict[str, int], now: float, end: int) -> frozenset[str]:
         """The replicas that have what the master had `copy_timeout_ms` ago."""
+        if self._ends:  # replicas are not asked during a rest, so it does not count as their lag
+            self._ends[-1] = (min(self._silent_from_s, now), self._ends[-1][1])
         self._ends.append((now, end))
         while len(self._ends) > 1 and now - self._ends[1][0] >= self._late_s:
             self._ends.popleft()

@@ -6,9 +6,11 @@ The two shards are single servers with their replicas, or a Redis Cluster.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -16,8 +18,8 @@ from examples.clients import create_topic
 from redbroker import Producer
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.changes import newest_status
-from redbroker.engine.quorum.keeper import ShardKeeper
-from redbroker.engine.quorum.observer import Observer
+from redbroker.engine.quorum.keeper import ShardKeeper, rest_s
+from redbroker.engine.quorum.observer import EARLY_S, Observer
 from redbroker.engine.quorum.orders import Orders
 from redbroker.engine.redis.target import Access
 from redbroker.engine.slots import key_slot
@@ -245,3 +247,53 @@ async def test_a_shard_is_led_after_an_unexpected_error(monkeypatch: pytest.Monk
     reign = StoredAtOnce(QuorumState("c", {}, (Shard(down, (down,), {}),)))
     async with running(ShardKeeper(reign, 0, Access(), 0.1).run):  # type: ignore[arg-type]
         await until(lambda: calls > 1)
+
+
+def test_only_more_than_ten_shards_rest_and_not_longer_than_the_timeout_allows() -> None:
+    assert [rest_s(shards, 2.0) for shards in (1, 10, 20, 50, 100)] == [0.1, 0.1, 0.2, 0.5, 0.5]
+    assert [rest_s(100, late_s) for late_s in (0.2, 1.0, 10.0)] == [0.1, 0.25, 1.0]
+
+
+@contextlib.asynccontextmanager
+async def a_resting_shard(late_s: float) -> AsyncIterator[tuple[list[Server], ShardKeeper]]:
+    """Three copies in sync, the master first, and their keeper. It rests for a quarter of `late_s`."""
+    with started([Server(*COPY_OPTIONS) for _ in range(3)]) as servers:
+        names = tuple(server.address for server in servers)
+        shard = Shard(names[0], names, {names[0]: servers[0].info("run_id")})
+        reign = StoredAtOnce(QuorumState("c", {}, (shard,)))
+        with mock.patch("redbroker.engine.quorum.keeper.BUSY_SHARDS", 1e-9):
+            keeper = ShardKeeper(reign, 0, Access(), late_s)  # type: ignore[arg-type]
+        async with running(keeper.run):
+            await until(lambda: len(keeper._shard.in_sync) == 3 and keeper._rests)
+            await asyncio.sleep(0.3)  # the last short pause
+            yield servers, keeper
+
+
+async def test_a_resting_shard_is_left_alone_until_its_master_is_killed() -> None:
+    """Then the new master is the replica that has the most data now, not at the last look."""
+    async with a_resting_shard(late_s=4e6) as ((master, *replicas), keeper):
+        ahead, behind = sorted(replicas, key=lambda server: server.address)  # of equal ones, the last is elected
+        looks = master.info("cmdstat_hmget")
+        await asyncio.sleep(0.5)
+        assert master.info("cmdstat_hmget") == looks
+        behind.command("REPLICAOF", "127.0.0.1", 1)
+        master.commands(("SET", "new", 1), ("WAIT", 1, 4_000))
+        master.kill()
+        await until(lambda: keeper._shard.epoch == 2)
+        assert keeper._shard.master == ahead.address
+        await until(lambda: keeper._rests)  # also while the old master is down
+        assert behind.command("ROLE")[2] == ahead.port
+
+
+@pytest.mark.parametrize("hanging", [0, 1], ids=["master", "replica"])
+async def test_a_rest_does_not_count_as_silence(hanging: int) -> None:
+    async with a_resting_shard(late_s=2.0) as (servers, keeper):
+        observer = keeper._observers[servers[hanging].address]
+        before = observer.seen(2.0)
+        await until(lambda: observer.seen(2.0) is not before)
+        clock = asyncio.get_running_loop().time
+        looked_s = (clock() + EARLY_S) // 0.5 * 0.5
+        servers[hanging].stop()
+        await until(lambda: not keeper._rests)
+        await until(lambda: servers[hanging].address not in keeper._shard.in_sync)
+        assert 2.15 < clock() - looked_s < 2.5 + SLOWER_S
