@@ -8,7 +8,7 @@ For each shard it repeats: look at the servers (`observer.py`), decide (`redbrok
 store the decision at the voters (`reign.py`) or carry it out (`orders.py`).
 
 With more than `BUSY_SHARDS` shards, a healthy one rests: its servers are looked at less often. A closed connection, a
-late reply or anything to do ends the rest, and the decision then waits for a new look at each server.
+late reply or anything to do ends the rest, and the decision then waits for a new look at each replica.
 """
 
 from __future__ import annotations

@@ -106,9 +106,9 @@ class Observer(Owner):
         self._pause_s = pause_s
 
     def hurry(self) -> None:
-        """End the rest, and look at once."""
+        """End the rest, and look at once. Decisions wait for the look at a replica: an election compares offsets."""
         now = self._loop.time()
-        if self.seen(RECENT_S):
+        if (found := self.seen(RECENT_S)) and not found.is_master:
             self._awaited_until_s = now + RECENT_S
         self._pause_s, self._silent_from_s = LOOK_S, min(self._silent_from_s, now)
         self._wake.set()
