@@ -16,7 +16,7 @@ from setuptools import Distribution, Extension
 from setuptools.command.build_ext import build_ext
 
 FOLDER = "redbroker/wire"
-MODULES = "_record_set", "_repeated"
+MODULES = "_record_set", "_repeated", "_weights"
 FLAGS = [] if os.name == "nt" else ["-O2", "-Wall", "-Wextra"]
 
 

@@ -50,6 +50,7 @@ HEARTBEATS_PER_S = 500
 """Of all workers together. One master handles them all."""
 KEYS_AT_ONCE = 1_000
 """For so many partitions or groups the owner is checked before other tasks may run."""
+LED_TOPICS_MAX = 100_000
 GONE_S = 5.0
 """How long clients still see a worker that has left. When a broker disappears from the metadata, librdkafka ends its
 thread, and for a second also stops the partitions that have moved to another broker."""
@@ -79,6 +80,7 @@ class Workers:
         self._hindered_until_s = 0.0
         self._live = Rendezvous(())
         self._live_at: dict[str, tuple[Sequence[Worker], Rendezvous]] = {}  # by listener, with all live workers then
+        self._led: dict[tuple[int, str, int], list[int]] = {}  # by node id, topic and its number of partitions
         self._levels: tuple[Sequence[Worker] | None, Levels] = (None, ())  # with the live workers then
         self._listed: dict[int, Worker] = {}  # what Redis has at `_version`
         self._gone: dict[Worker, float] = {}  # when each worker has left
@@ -112,22 +114,32 @@ class Workers:
         live = self._at(listener)
         if not live.workers:
             raise KafkaError(ErrorCode.LEADER_NOT_AVAILABLE, "There is no live worker.")
-        return live.remembered_owner(f"{topic}:{partition}")
+        return live.owner(f"{topic}:{partition}")
 
     async def led(self, topics: Iterable[Topic]) -> list[tuple[Topic, int]]:
-        """The partitions of these topics that this process leads. Much faster than `leader` for each."""
-        if self._own is None:
+        """The partitions of these topics that this process leads. They are remembered until the workers change."""
+        own, live, known = self._own, self._live, self._led
+        if own is None:
             return []
-        led = []
-        for count, (topic, number) in enumerate(((each, n) for each in [*topics] for n in range(each.partitions)), 1):
-            if self.owns(f"{topic.name}:{number}"):
-                led.append((topic, number))
-            if count % KEYS_AT_ONCE == 0:
-                await anyio.lowlevel.checkpoint()
+        if len(known) >= LED_TOPICS_MAX:
+            known.clear()
+        led: list[tuple[Topic, int]] = []
+        checked = 0
+        for topic in [*topics]:
+            key = own.node_id, topic.name, topic.partitions
+            if (numbers := known.get(key)) is None:
+                numbers = []
+                for number in range(topic.partitions):
+                    if live.owns(own.node_id, f"{topic.name}:{number}"):
+                        numbers.append(number)
+                    if (checked := checked + 1) % KEYS_AT_ONCE == 0:
+                        await anyio.lowlevel.checkpoint()
+                known[key] = numbers
+            led += ((topic, number) for number in numbers)
         return led
 
     def owns(self, key: str) -> bool:
-        """Whether this process is the `coordinator` of a key. Much faster than that."""
+        """Whether this process is the `coordinator` of a key."""
         return self._own is not None and self._live.owns(self._own.node_id, key)
 
     def coordinator(self, key: str, listener: str | None = None) -> Worker:
@@ -174,7 +186,7 @@ class Workers:
             return self._live
         source, live = self._live_at.get(listener, (None, None))
         if live is None or source is not self._live.workers:
-            live = Rendezvous(filter(None, (worker.at(listener) for worker in self._live.workers)), live)
+            live = Rendezvous(filter(None, (worker.at(listener) for worker in self._live.workers)))
             self._live_at[listener] = self._live.workers, live
         return live
 
@@ -407,7 +419,8 @@ class Workers:
             self._set_live(found.values())
 
     def _set_live(self, workers: Iterable[Worker]) -> None:
-        before, self._live = self._live, Rendezvous(workers, self._live)
+        before, self._live = self._live, Rendezvous(workers)
+        self._led = {}
         self._forget_gone()
         live = {worker.node_id: worker for worker in self._live.workers}
         gone = [worker for worker in before.workers if live.get(worker.node_id) != worker]

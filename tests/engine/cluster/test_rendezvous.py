@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from redbroker.engine.cluster import rendezvous as module
 from redbroker.engine.cluster.rendezvous import Rendezvous, Worker
 
 
@@ -39,51 +38,13 @@ def test_workers_have_equal_shares(count):
 def test_owners_never_change_between_releases():
     workers = rendezvous({1, 2, 3})
     assert [workers.owner(f"orders:{i}").node_id for i in range(12)] == [3, 3, 3, 1, 1, 1, 3, 1, 2, 1, 2, 1]
+    workers = rendezvous(set(range(1_000)))
+    assert [workers.owner(f"orders:{i}").node_id for i in range(8)] == [76, 464, 806, 221, 13, 216, 364, 676]
 
 
 @settings(max_examples=30)
-@given(st.lists(st.tuples(st.sets(st.integers(0, 9), min_size=1), st.integers(1, 4), st.integers(0, 1)), max_size=10))
-def test_what_is_remembered_is_right_after_any_changes(changes):
-    workers = None
-    for port, (node_ids, step, asker) in enumerate(changes):
-        workers = Rendezvous((Worker(node_id, "h", port) for node_id in node_ids), workers)
-        for key in PARTITIONS[:40:step]:  # other keys miss this change
-            assert workers.remembered_owner(key) == workers.owner(key)
-            assert workers.owns(asker, key) == (workers.owner(key).node_id == asker)
-
-
-@pytest.fixture
-def weighed(monkeypatch):
-    """How many weights each call has computed."""
-    counts, weights = [], module._weights
-    monkeypatch.setattr(module, "_weights", lambda hashed, seeds: counts.append(len(seeds)) or weights(hashed, seeds))
-    return counts
-
-
-def test_one_of_1000_workers_finds_its_keys_with_few_weights(weighed):
-    workers = rendezvous(set(range(1_000)))
-    own = [key for key in PARTITIONS if workers.owns(7, key)]
-    assert sum(weighed) < 20 * len(PARTITIONS)
-    weighed.clear()
-    workers = Rendezvous(workers.workers[1:], workers)
-    assert [key for key in PARTITIONS if workers.owns(7, key)] == own
-    assert sum(weighed) < 1_001 * len(own) + len(PARTITIONS)
-
-
-def test_the_restart_of_one_of_200_workers_costs_few_weights_for_each_key(weighed):
-    workers = rendezvous(set(range(200)))
-    everyone, owners = workers.workers, [workers.remembered_owner(key) for key in PARTITIONS]
-    weighed.clear()
-    for live in (everyone[1:], everyone):
-        workers = Rendezvous(live, workers)
-        found = [workers.remembered_owner(key) for key in PARTITIONS]
-    assert found == owners
-    assert sum(weighed) < 5 * len(PARTITIONS)
-
-
-def test_the_number_of_remembered_keys_is_limited(monkeypatch):
-    monkeypatch.setattr(module, "REMEMBERED_MAX", 10)
-    workers = rendezvous({1, 2, 3})
-    for key in PARTITIONS:
-        assert workers.owns(1, key) == (workers.remembered_owner(key).node_id == 1)
-        assert max(len(workers._owners), len(workers._rivals) + len(workers._owned)) <= 10
+@given(st.sets(st.integers(0, 9), min_size=1), st.integers(0, 9))
+def test_a_node_owns_the_keys_whose_owner_it_is(node_ids, asker):
+    workers = rendezvous(node_ids)
+    for key in PARTITIONS[:40]:
+        assert workers.owns(asker, key) == (workers.owner(key).node_id == asker)

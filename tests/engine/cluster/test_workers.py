@@ -554,6 +554,21 @@ async def test_other_tasks_run_while_a_worker_finds_its_partitions(storage, monk
     assert finding.result() == [(topic, n) for n in range(100) if first.leader("t", n).node_id == first.node_id]
 
 
+async def test_a_worker_remembers_its_partitions_until_they_or_the_workers_change(storage, monkeypatch):
+    first, second = workers(storage), workers(storage)
+    await second.register("127.0.0.1", 2)
+    await first.register("127.0.0.1", 1)
+    topic, grown = (SimpleNamespace(name="t", partitions=count) for count in (100, 200))
+    led = await first.led([topic])
+    with monkeypatch.context() as patch:
+        patch.delattr(module.Rendezvous, "owns")
+        assert await first.led([topic]) == led
+    assert len(led) < len(await first.led([grown])) < 200
+    await second.deregister()
+    await first.refresh()
+    assert len(await first.led([topic])) == 100
+
+
 @pytest.mark.parametrize(
     ("count", "timeout_ms", "heartbeat_ms"), [(250, 9_000, 500), (1_000, 9_000, 2_000), (1_000, 1_500, 500)]
 )
