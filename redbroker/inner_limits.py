@@ -71,7 +71,8 @@ class InnerLimits:
     metadata_refresh_ms: int = field(
         5_000,
         ge=100,
-        description="How often topics are reloaded and replicas are counted, even without a notification.",
+        description="How often topics are reloaded and replicas are counted, even without a notification. With"
+        " more than 250 workers, it is up to four times as long.",
     )
 
     # --- topics -----------------------------------------------------------------------------------------------

@@ -69,6 +69,7 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
     if not is_embedded(settings.storage_url):
         await check_rights(storage, settings)
     durability = Durability(settings, storage.replicas, storage.source)
+    replica_counts = None
     if storage.keeps_in_sync:
         lifetime.run(InSyncCopies(storage, settings, durability).run())
     elif not is_embedded(settings.storage_url):
@@ -81,6 +82,9 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
     announcements = RedisAnnouncements(storage, settings)
     lifetime.at_end(announcements.close)
     engine = await assemble(settings, storage, announcements, durability, lifetime)
+    announcements.stretch = engine.workers.stretch
+    if replica_counts:
+        replica_counts.stretch = engine.workers.stretch
     engine.findings = [*check_topics(engine.topics.all().values(), durability, engine.topics.configs.broker), *findings]
     return engine
 
@@ -142,6 +146,8 @@ async def assemble(
     lifetime.at_end(log.close)
     workers = Workers(storage, keys, settings, gone=log.worker_gone)
     workers.losses = lambda: topics.losses
+    workers.on_removed = topics.maybe_lost
+    topics.stretch = changes.stretch = security.stretch = workers.stretch
     pressure.workers = lambda: len(workers.live())
     shares = Shares(storage, log, announcements, settings, durability.copies)
     groups = Groups(storage, announcements, settings, durability, topics, shares)
@@ -154,7 +160,7 @@ async def assemble(
     lifetime.at_end(transactions.close)
     abandoned = Abandoned(storage, log, pending_offsets, transactions, markers)
     group_maintenance = GroupMaintenance(groups, offsets, workers, settings, partial(abort_of_members, transactions))
-    transaction_maintenance = TransactionMaintenance(transactions, workers, Outages(storage))
+    transaction_maintenance = TransactionMaintenance(transactions, workers, Outages(storage, workers.stretch))
     held_up = HeldUp(log.partitions, offsets, transaction_maintenance, abandoned)
     status = ClusterStatus(storage, settings)
     janitor = Janitor(storage, log.partitions, topics, workers, settings, pressure)

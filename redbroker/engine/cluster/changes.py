@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING
 import anyio
 import orjson
 
+from redbroker.engine.cluster.stretch import Stretch, unstretched
 from redbroker.engine.keys import MetaKeys, SecurityKeys
 from redbroker.engine.scripts import script
 from redbroker.errors import KafkaError
@@ -92,6 +93,7 @@ class Changes:
         self._changed = anyio.Event()
         self._unlogged = Unlogged(storage, keys)
         self.author, self.api = "", "sdk"
+        self.stretch: Stretch = unstretched
 
     def note(self, change: str, **details: str | int) -> Note:
         """Return a note for the script that makes the change.
@@ -147,8 +149,8 @@ class Changes:
         self._changed.set()
 
     async def wait(self) -> None:
-        """Wait for new notes, at most `metadata_refresh_ms`, because a notification can be lost."""
-        with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000):
+        """Wait for new notes, at most the stretched `metadata_refresh_ms`, because a notification can be lost."""
+        with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * self.stretch()):
             await self._changed.wait()
         self._changed = anyio.Event()
 

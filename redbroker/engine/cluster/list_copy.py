@@ -3,7 +3,7 @@
 All workers read these lists every few seconds. In a large cluster, they read only the entries that have changed.
 
 Older workers and apps do not note their changes, and a failover can undo some. So the whole list is read if its size
-differs from that of the copy, and as often as `ENTRIES_PER_S` allows. In a small cluster, that is each time.
+differs from that of the copy, and as often as `whole_list_s` allows. In a small cluster, that is each time.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import TYPE_CHECKING
 
+from redbroker.engine.cluster.stretch import stretch_for
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
 from redbroker.types import portions
@@ -22,10 +23,17 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
 
 ENTRIES_PER_S = 20_000
-"""How many entries all workers together read per second, if nothing requires it."""
+"""How many entries all workers together read per second, if nothing requires it. Hundreds of workers read fewer."""
 SMALL_S = 1.0
 """If `ENTRIES_PER_S` allows a read at this interval, the list is always read."""
+SPREAD = 0.5, 1.0
+"""Each process uses such a share of the interval, so that those that have started together read at different times."""
 WORDS_AT_ONCE = 4_000
+
+
+def whole_list_s(size: int, readers: int) -> float:
+    """The longest time between two reads of a whole list."""
+    return size * max(1, readers) / ENTRIES_PER_S * stretch_for(readers)
 
 
 class ListCopy:
@@ -38,7 +46,7 @@ class ListCopy:
         self._entries: dict[str, bytes] = {}
         self._position = -1
         self._read_s = 0.0  # when the whole list was read
-        self._spread = random.uniform(0.5, 1)  # workers that have started together read at different times
+        self._spread = random.uniform(*SPREAD)
         self._reading = asyncio.Lock()
 
     async def read(self) -> dict[str, bytes]:
@@ -50,7 +58,7 @@ class ListCopy:
             entries = self._entries
             if changes:
                 entries = {name: value for name, value in (entries | parse_hash(changes)).items() if value}
-            interval_s = size * max(1, readers) / ENTRIES_PER_S
+            interval_s = whole_list_s(size, readers)
             due = interval_s <= SMALL_S or self._clock() - self._read_s >= interval_s * self._spread
             if due or not complete or len(entries) != size:
                 entries = await self._read_all()

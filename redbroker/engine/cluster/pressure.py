@@ -22,6 +22,7 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from redbroker.engine.cluster.stretch import stretch_for
 from redbroker.engine.storage import parse_info
 from redbroker.errors import ErrorCode, KafkaError
 
@@ -38,7 +39,7 @@ RELIEF_BYTES_MIN = 2 * 1024 * 1024
 """Retention by size is exact to 64 batches or 1 MiB."""
 WORKERS_FEW = 100
 CHECKS_PER_S = 200
-"""How often all workers together check a master that has much free memory."""
+"""How often all workers together check a master that has much free memory. Hundreds of workers do it less often."""
 FILL_BYTES_PER_S = 1 << 30
 """More than a master can store."""
 
@@ -102,7 +103,7 @@ class Pressure:
     @property
     def pause_s(self) -> float:
         """The time until the next check: `memory_check_ms`, or more in a large cluster."""
-        allowed_s = min(self.workers() / CHECKS_PER_S, self._room / FILL_BYTES_PER_S)
+        allowed_s = min(self.workers() / CHECKS_PER_S * stretch_for(self.workers()), self._room / FILL_BYTES_PER_S)
         return max(self._settings.memory_check_ms / 1000, allowed_s if self.workers() > WORKERS_FEW else 0)
 
     async def run(self) -> None:

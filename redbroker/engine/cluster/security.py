@@ -18,6 +18,7 @@ import anyio
 import orjson
 
 from redbroker.engine.cluster.changes import UNLOGGED_MAX, Unlogged
+from redbroker.engine.cluster.stretch import Stretch, unstretched
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
 from redbroker.errors import KafkaError
@@ -63,6 +64,7 @@ class Security:
         """The number of these reloads."""
         self.changed_acls: Collection[str] | None = None
         """The ACLs that the last one may have added or removed; None: any."""
+        self.stretch: Stretch = unstretched
         self._position = b""
         self._changed = anyio.Event()
         self._loading = anyio.Lock()
@@ -131,14 +133,17 @@ class Security:
         self._changed.set()
 
     async def run(self) -> None:
-        """Reload after each notification, and every `metadata_refresh_ms`. Never returns."""
+        """Reload after each notification, and every `metadata_refresh_ms`, stretched while it works. Never returns."""
+        failed = False
         while True:
-            with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000):
+            with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * (1 if failed else self.stretch())):
                 await self._changed.wait()
             self._changed = anyio.Event()
             try:
                 await self.load()
+                failed = False
             except KafkaError as error:
+                failed = True
                 log.debug("Users, ACLs and quotas could not be reloaded. The last known ones stay in use: %s", error)
 
 

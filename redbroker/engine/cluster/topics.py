@@ -26,6 +26,7 @@ from redbroker.engine.cluster.configs import Configs
 from redbroker.engine.cluster.creators import Creators
 from redbroker.engine.cluster.deletions import Deletions, DropPartitions
 from redbroker.engine.cluster.level import LEVEL
+from redbroker.engine.cluster.stretch import Stretch, unstretched
 from redbroker.engine.cluster.topic import NAME_LENGTH_MAX, Topic, check_name, new_topic_id, pack_topic, repack_topic
 from redbroker.engine.cluster.topic_cache import TopicCache
 from redbroker.engine.keys import PartitionKeys
@@ -90,6 +91,8 @@ class Topics(TopicCache):
         self._position = b""  # the same as an entry of the journal; empty if everything must be read
         self._unread: dict[str, int] = {}  # topics that changed in the cache without a reload, and their versions
         self._changed = anyio.Event()
+        self.stretch: Stretch = unstretched
+        self._stretched = 1.0  # the factor of the present pause
         self._reloading = anyio.Lock()
         self._calls = 0  # of `reload`
         self._answered_calls = 0  # those that began before the latest reload
@@ -386,21 +389,26 @@ class Topics(TopicCache):
         self._update(topics, self.configs.broker)
         self._position, self._read_version = bytes(position), version
 
+    def maybe_lost(self) -> None:
+        """Redis may have been emptied, for which there is no notification. End a stretched pause."""
+        if self._stretched > 1:
+            self.changed()
+
     async def run(self) -> None:
-        """Reload after each notification, and every `metadata_refresh_ms`. Never returns."""
+        """Reload after each notification, and every `metadata_refresh_ms`, stretched while it works. Never returns."""
         lost = False
         while True:
-            with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000):
+            with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * self._stretched):
                 await self._changed.wait()
             self._changed = anyio.Event()
             try:
                 await self.reload(check=True)
-                lost = False
+                lost, self._stretched = False, self.stretch()
                 await self._deletions.finish_abandoned()
             except KafkaError as error:  # the connection logs an unreachable server
                 level = logging.ERROR if error.code in SERIOUS and not lost else logging.DEBUG
                 log.log(level, "The topics could not be reloaded: %s", error.message)
-                lost = lost or level == logging.ERROR
+                lost, self._stretched = lost or level == logging.ERROR, 1.0
             await anyio.sleep(RELOAD_GAP_S)
 
     # --- private -------------------------------------------------------------------------------------------

@@ -27,6 +27,7 @@ import orjson
 from redbroker.engine.cluster.features import ANNOUNCED, CERTIFICATE, LOSSES, TIER, UNANNOUNCED, Levels, common_levels
 from redbroker.engine.cluster.level import FEATURE, LEVEL, VERSIONS
 from redbroker.engine.cluster.rendezvous import Rendezvous, Worker
+from redbroker.engine.cluster.stretch import stretch_for
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
 from redbroker.errors import ErrorCode, KafkaError, known_later
@@ -74,6 +75,8 @@ class Workers:
         """When the TLS certificate of this worker ends, in Unix time; 0 without TLS. The others read it."""
         self.losses: Callable[[], int] = lambda: 0
         """How often this process has seen Redis lose all topics. The others read it."""
+        self.on_removed: Callable[[], None] = lambda: None
+        """Called when Redis does not have this worker any more."""
         self._own: Worker | None = None
         self._replaced = False
         self._heartbeat_s = 0.0  # when Redis last replied to a heartbeat
@@ -98,6 +101,10 @@ class Workers:
     def live(self, listener: str | None = None) -> Sequence[Worker]:
         """The live workers, sorted by node id."""
         return self._at(listener).workers
+
+    def stretch(self) -> float:
+        """The factor for the pauses between polls: above 1 with hundreds of workers."""
+        return stretch_for(len(self._live.workers))
 
     def reported(self, listener: str) -> Sequence[Worker]:
         """The workers to report to clients: the live ones, and those that left less than `GONE_S` ago."""
@@ -325,6 +332,7 @@ class Workers:
         if self._own is own and (removed or (own.features != self._features() and not self._replaced)):
             if removed:
                 log.warning(reason, own.node_id)
+                self.on_removed()
             await self.register(own.host, own.port, own.rack, own.listeners, own.settings)
 
     @property

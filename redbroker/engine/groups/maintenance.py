@@ -53,7 +53,7 @@ OVERDUE_MS = 5_000
 NEVER_OVERDUE_MS = 1 << 50
 """As `overdue_ms`: sessions that ended long ago have ended."""
 REFRESH_S = 5.0
-"""How often the list of groups is read."""
+"""How often the list of groups is read; stretched in a large cluster."""
 STEP_S = 0.01
 """Deadlines within one step are checked together."""
 LATER_S = 60.0
@@ -211,7 +211,7 @@ class Maintenance:
         now_s = self._loop.time()
         if now_s >= self._refresh_s:
             await self._groups.refresh_list()
-            self._refresh_s = now_s + REFRESH_S * random.uniform(0.8, 1.2)
+            self._refresh_s = now_s + REFRESH_S * self._workers.stretch() * random.uniform(0.8, 1.2)
             listed = self._groups.listed.summaries
             self._schedules = {name: each for name, each in self._schedules.items() if name in listed}
         due: list[str] = []

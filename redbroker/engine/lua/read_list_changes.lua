@@ -9,9 +9,11 @@
 -- USES     note_changed
 
 local position, entries = newest_change(changed), {}
-local oldest = tonumber(redis.call('ZRANGE', changed, -CHANGED_MAX, -CHANGED_MAX, 'WITHSCORES')[2] or 0)
-local complete = oldest <= known and known <= position
-if complete then
+local complete = known == position -- the usual case needs no other call
+if known < position then
+  complete = known >= tonumber(redis.call('ZRANGE', changed, -CHANGED_MAX, -CHANGED_MAX, 'WITHSCORES')[2] or 0)
+end
+if complete and known < position then
   for _, name in ipairs(redis.call('ZRANGEBYSCORE', changed, string.format('(%.0f', known), '+inf')) do
     entries[#entries + 1] = name
     entries[#entries + 1] = redis.call('HGET', listed, name) or ''

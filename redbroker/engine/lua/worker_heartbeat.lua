@@ -63,16 +63,15 @@ elseif registered then
 end
 
 local now = clock()
-local newest = redis.call('ZREVRANGE', beats, 0, 0, 'WITHSCORES')[2]
-if newest and now - tonumber(newest) > timeout_ms then
-  for _, id in ipairs(redis.call('ZRANGE', beats, 0, -1)) do redis.call('ZADD', beats, now, id) end
+local now_text = string.format('%d', now)
+local newest = tonumber(redis.call('ZREVRANGE', beats, '0', '0', 'WITHSCORES')[2] or now)
+if now - newest > timeout_ms or newest > now then
+  local first = newest > now and '(' .. now_text or '-inf'
+  for _, id in ipairs(redis.call('ZRANGEBYSCORE', beats, first, '+inf')) do redis.call('ZADD', beats, now_text, id) end
 end
-for _, id in ipairs(redis.call('ZRANGEBYSCORE', beats, '(' .. string.format('%.0f', now), '+inf')) do
-  redis.call('ZADD', beats, now, id)
-end
-if status == 'alive' then redis.call('ZADD', beats, now, node_id) end
+if status == 'alive' then redis.call('ZADD', beats, now_text, node_id) end
 
-local dead = redis.call('ZRANGEBYSCORE', beats, '-inf', '(' .. string.format('%.0f', now - timeout_ms))
+local dead = redis.call('ZRANGEBYSCORE', beats, '-inf', string.format('(%d', now - timeout_ms))
 for _, id in ipairs(dead) do
   local worker, seen_ms = redis.call('HGET', workers, id), tonumber(redis.call('ZSCORE', beats, id))
   if worker and is_replaced(seen_ms) then

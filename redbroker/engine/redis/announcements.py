@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from redbroker.background import stop
 from redbroker.config import Settings
 from redbroker.engine.announcements import Announcements, Channel
+from redbroker.engine.cluster.stretch import Stretch, unstretched
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.redis.subscriber import Subscriber
 from redbroker.engine.redis.topology import Topology
@@ -31,6 +32,7 @@ class RedisAnnouncements(Announcements):
     def __init__(self, storage: RedisStorage, settings: Settings) -> None:
         super().__init__()
         self._storage, self.database = storage, storage.target.access.database
+        self.stretch: Stretch = unstretched
         self._timeout_s = settings.storage_timeout_ms / 1000
         self._idle_s = settings.wait_idle_ms / 1000
         self._subscribers: dict[Address, Subscriber] = {}

@@ -23,6 +23,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING
 
+from redbroker.engine.cluster.stretch import Stretch, unstretched
 from redbroker.engine.redis.checks import missing_replicas
 from redbroker.engine.redis.replica_names import check_replica_names
 from redbroker.engine.scripts import script
@@ -49,6 +50,7 @@ class ReplicaCounts:
     def __init__(self, storage: RedisStorage, keys: MetaKeys, settings: Settings, durability: Durability) -> None:
         self._storage, self._key, self._durability = storage, keys.replicas, durability
         self._pause_s = settings.metadata_refresh_ms / 1000
+        self.stretch: Stretch = unstretched
         self._by_node: dict[str, int] = {}  # by node id of a master or replica: the replicas of its master
         self._recognized: set[Names] = set()  # connected clients that have answered that they are replicas
         self._stored = 0  # the most ever seen, from Redis
@@ -74,9 +76,12 @@ class ReplicaCounts:
         self._storage.on_refresh(self._log_missing)
 
     async def run(self) -> None:
-        """Count again every `metadata_refresh_ms`. Never returns."""
+        """Count again every `metadata_refresh_ms`. Never returns.
+
+        Only in a Redis Cluster is the pause stretched. Elsewhere, nothing else may show that a master was replaced.
+        """
         while True:
-            await asyncio.sleep(self._pause_s)
+            await asyncio.sleep(self._pause_s * (self.stretch() if self._storage.cluster else 1))
             self._storage.refresh_soon()
             try:
                 if self._storage.cluster:

@@ -4,7 +4,7 @@
                   ->  -MOVED …                  rejected: another node serves the channel's slot
                       ["smessage", c, payload]  a message
                       ["sunsubscribe", c, n]    not requested: the slot has moved
-    PING          ->  ["pong", ""]              sent every `PING_S` to detect a node that hangs
+    PING          ->  ["pong", ""]              sent every `PING_S`, stretched, to detect a node that hangs
 
 It never reconnects. It reports a lost connection once, and `RedisAnnouncements` subscribes its channels elsewhere.
 """
@@ -18,6 +18,7 @@ from typing import Any, Protocol
 
 import hiredis
 
+from redbroker.engine.cluster.stretch import Stretch
 from redbroker.engine.redis.connection import Connection, Owner, open_connection
 from redbroker.engine.redis.resp import encode
 from redbroker.engine.redis.target import Access
@@ -29,6 +30,8 @@ PING_S = 1.0
 
 class Listener(Protocol):
     """What a subscriber reports to."""
+
+    stretch: Stretch
 
     def received(self, channel: bytes, message: bytes) -> None:
         """A message has arrived."""
@@ -134,16 +137,22 @@ class Subscriber(Owner):
             self._listener.dropped(self, channel, reason)
 
     def _ping(self) -> None:
-        """Send PING, or close the connection if the node has sent nothing for too long."""
+        """Send PING, or close the connection if the node has sent nothing for too long.
+
+        In a large cluster, the first part of a silence does not count for either.
+        """
         connection = self._connection
         if connection is None:
             return
         loop = asyncio.get_running_loop()
-        if loop.time() - connection.last_reply_s > self._timeout_s:
+        pause_s = min(PING_S, self._timeout_s / 3)
+        silent_s = loop.time() - connection.last_reply_s - pause_s * (self._listener.stretch() - 1)
+        if silent_s > self._timeout_s:
             connection.abort(TimeoutError("no reply"))
             return
-        connection.write((b"PING",))
-        self._timer = loop.call_later(min(PING_S, self._timeout_s / 3), self._ping)
+        if silent_s >= 0:
+            connection.write((b"PING",))
+        self._timer = loop.call_later(pause_s, self._ping)
 
     def lost(self, connection: Connection, error: Exception) -> None:
         """Report the lost connection."""

@@ -34,7 +34,7 @@ AT_ONCE = 50
 """Transactional ids that are checked at the same time."""
 ROUND_S = 1.0
 REFRESH_S = 10.0
-"""How often the list of transactional ids is read."""
+"""How often the list of transactional ids is read; stretched in a large cluster."""
 IDLE_S = 60.0
 """The longest time between two checks of an id without an open transaction."""
 CHECKS_PER_S = 1_000
@@ -82,7 +82,7 @@ class Maintenance:
         now_s, live = self._loop.time(), self._workers.live()
         if live is not self._live or now_s >= self._refresh_s:
             await self._refresh(live)
-            self._refresh_s = now_s + REFRESH_S * random.uniform(0.8, 1.2)
+            self._refresh_s = now_s + REFRESH_S * self._workers.stretch() * random.uniform(0.8, 1.2)
         for name in [name for name, next_s in self._next_s.items() if next_s <= now_s]:
             if len(self._checks) >= AT_ONCE:
                 await asyncio.wait(self._checks, return_when=asyncio.FIRST_COMPLETED)

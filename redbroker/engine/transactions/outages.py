@@ -2,8 +2,9 @@
 
 A transaction may only time out if its client could commit it. So its deadline moves by the length of each outage.
 
-Every second, each master returns its time. A gap between two replies is an outage: Redis did not respond, this process
-was paused, or the clock of the server jumped. All times are those of the servers.
+Every second, each master returns its time; in a large cluster, every two seconds. A gap between two replies is an
+outage: Redis did not respond, this process was paused, or the clock of the server jumped. All times are those of the
+servers.
 """
 
 from __future__ import annotations
@@ -13,12 +14,15 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from redbroker.engine.cluster.stretch import Stretch, unstretched
+
 if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
 
 PROBE_S = 1.0
+PROBE_S_MAX = 2.0
 GAP_MS = 2_500
-"""A longer time without a reply is an outage."""
+"""A longer time without a reply is an outage. What the pause is longer than `PROBE_S` is added."""
 OUTAGES_MAX = 100
 """How many outages of each master are remembered."""
 START_MS = 5_000
@@ -38,16 +42,23 @@ class Master:
 class Outages:
     """The outages that this process has noticed since it started."""
 
-    def __init__(self, storage: Storage) -> None:
-        self._storage = storage
+    def __init__(self, storage: Storage, stretch: Stretch = unstretched) -> None:
+        self._storage, self._stretch = storage, stretch
         self._masters: dict[str, Master] = {}  # by address
 
     async def run(self) -> None:
-        """Ask all masters every second. Never returns."""
+        """Ask all masters again and again. Never returns."""
         while True:
             for address, reply in self._storage.each_master("TIME", fail_fast=True).items():
                 reply.add_done_callback(partial(self._receive, address))
-            await asyncio.sleep(PROBE_S)
+            await asyncio.sleep(self._pause_s)
+
+    @property
+    def _pause_s(self) -> float:
+        return min(PROBE_S * self._stretch(), PROBE_S_MAX)
+
+    def _is_outage(self, silent_ms: int) -> bool:
+        return silent_ms > GAP_MS + 1000 * (self._pause_s - PROBE_S)
 
     def _receive(self, address: str, reply: asyncio.Future[Any]) -> None:
         if not reply.cancelled() and reply.exception() is None:
@@ -64,7 +75,7 @@ class Outages:
             self._masters[address] = master
         if master.last_ms - now_ms > GAP_MS:  # the clock was set back, or that of a new master is behind
             master = self._masters[address] = Master(now_ms)
-        if now_ms - master.last_ms > GAP_MS:
+        if self._is_outage(now_ms - master.last_ms):
             master.outages.append((master.last_ms, now_ms))
         master.last_ms = now_ms
 
@@ -81,6 +92,6 @@ class Outages:
         if started_ms < master.first_ms:
             ends_ms = max(ends_ms, master.first_ms + START_MS)
         outages = [*master.outages]
-        if now_ms - master.last_ms > GAP_MS:
+        if self._is_outage(now_ms - master.last_ms):
             outages.append((master.last_ms, now_ms))
         return ends_ms + sum(max(0, end_ms - max(begun_ms, started_ms)) for begun_ms, end_ms in outages)

@@ -158,4 +158,4 @@ async def test_many_workers_check_less_often_until_a_master_could_fill_up(full: 
         full.command("HSET", "rb:{meta}:workers", *(word for each in registered for word in each))
         full.command("HSET", "rb:{meta}:versions", "workers", 1)
         await engine.workers.refresh()
-        assert [await pause_s(each) for each in ("64gb", "0", "4gb", "100mb", "1000")] == [5, 5, 3, 0.5, 0.5]
+        assert [await pause_s(each) for each in ("64gb", "0", "4gb", "100mb", "1000")] == [20, 20, 3, 0.5, 0.5]

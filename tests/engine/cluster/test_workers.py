@@ -596,3 +596,11 @@ async def test_a_heartbeat_that_removes_many_workers_reads_the_others_once(stora
     await last.refresh()
     assert len(last.live()) == 1
     assert b"cmdstat_hvals:calls=1," in await storage.call(KEYS.workers, "INFO", "commandstats")
+
+
+async def test_a_usual_heartbeat_searches_the_times_of_the_others_once(storage):
+    own = workers(storage)
+    await own.register("127.0.0.1", 1)
+    await storage.call(KEYS.workers, "CONFIG", "RESETSTAT")
+    await own.refresh()
+    assert b"cmdstat_zrangebyscore:calls=1," in await storage.call(KEYS.workers, "INFO", "commandstats")
