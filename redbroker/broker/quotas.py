@@ -56,7 +56,7 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 EXCHANGE_S = 0.25
-"""How often the workers exchange their demands."""
+"""How often the workers exchange their demands. Stretched, it must stay well below the time after which they expire."""
 BURST_S = {MUTATIONS: 11.0, CONNECTIONS: 11.0}
 """After a break, clients may use the quota of this time at once: as in Kafka for these two, else `USUAL_BURST_S`."""
 USUAL_BURST_S = 1.0
@@ -69,6 +69,8 @@ BALANCES_MAX = 10_000
 """Users and client ids with their own balance. Any others share one, so that new client ids cannot evade a quota."""
 SHARED_MAX, SMALL_SHARE = 1_000, 0.03
 """A worker stores the demands of at most so many quotas, and none below this share of a quota."""
+UNREPORTED_SHARE = 0.3
+"""All demands that are too small to be stored are together at most this share of a quota."""
 
 
 class Client(Protocol):
@@ -201,7 +203,7 @@ class Quotas:
             if not self.active:
                 self._changed = anyio.Event()
                 await self._changed.wait()
-            await anyio.sleep(EXCHANGE_S)
+            await anyio.sleep(self._pause_s)
             try:
                 await self._share()
             except KafkaError as error:
@@ -224,18 +226,21 @@ class Quotas:
 
     async def _exchange(self, demands: dict[str, float]) -> dict[str, list[float]]:
         """Store the demands of this worker, and return those of the others. If all are small, do not ask Redis."""
-        used = {name: demand for name, demand in demands.items() if demand > SMALL_SHARE * self._balances[name].rate}
+        small = min(SMALL_SHARE, UNREPORTED_SHARE / self._workers)
+        used = {name: demand for name, demand in demands.items() if demand > small * self._balances[name].rate}
         if not used and not self._reported:
             return {}
         if len(used) > SHARED_MAX:
             most = heapq.nlargest(SHARED_MAX, used, key=lambda name: used[name] / self._balances[name].rate)
             used = {name: used[name] for name in most}
-        engine, others = self._engine, dict[str, list[float]]()
-        for other in await exchange_demands(engine.storage, self._keys, engine.workers.node_id, used):
-            for name, demand in other.items():
-                others.setdefault(name, []).append(demand)
+        engine = self._engine
+        others = await exchange_demands(engine.storage, self._keys, engine.workers.node_id, used, self._pause_s)
         self._reported = bool(used)
         return others
+
+    @property
+    def _pause_s(self) -> float:
+        return EXCHANGE_S * self._engine.workers.stretch()
 
     @property
     def _workers(self) -> int:

@@ -188,6 +188,7 @@ Cluster: rb:{meta}:…
                             time when a worker must look there
     reads          channel  questions of processes that need records from the bucket, see engine/tier/relay.py
     demands        hash     node id -> "<time, ms> <JSON: what the worker needs of each quota>", while quotas are in use
+    demand_totals  hash     quota -> the totals of `demands`, if many workers have some; see exchange_demands.lua
     own_rules      hash     process -> "<end, ms> <JSON {process, rules}>", see cluster/own_rules.py
     mirrors        hash     topic name -> a time that changes while `redbroker mirror` copies it, see cluster/mirrors.py
     unlogged       list     JSON of each change by a command or an app, until it is in the audit log of a worker
@@ -392,6 +393,7 @@ class MetaKeys:
         "cluster",
         "configs",
         "deleted",
+        "demand_totals",
         "demands",
         "group_configs",
         "group_creators",
@@ -438,6 +440,7 @@ class MetaKeys:
         self.nodes = f"{stem}nodes".encode()
         self.beats = f"{stem}beats".encode()
         self.demands = f"{stem}demands".encode()
+        self.demand_totals = f"{stem}demand_totals".encode()
         self.replicas = f"{stem}replicas".encode()
         self.changes = f"{stem}changes".encode()
         self.transactional_ids = f"{stem}transactional_ids".encode()

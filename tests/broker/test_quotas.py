@@ -281,3 +281,15 @@ async def test_workers_share_a_quota(sharing: list[DirectWorker]) -> None:
     await until(lambda: use(first) == 1.0)
     await until(lambda: (use(first), use(second)) == (0.5, 0.5))
     await until(lambda: use(second) == 1.0)
+
+
+@pytest.mark.parametrize(("count", "stored"), [(10, 0), (100, 1)])
+async def test_a_small_demand_is_stored_if_many_workers_can_have_it(
+    worker: DirectWorker, monkeypatch: pytest.MonkeyPatch, count: int, stored: int
+) -> None:
+    await limit(worker, producer_byte_rate=1_000_000)
+    quotas = worker.broker.quotas
+    quotas.use(PRODUCER_BYTES, 1, context(worker))
+    monkeypatch.setattr(module.Quotas, "_workers", count)
+    await quotas._exchange(dict.fromkeys(quotas._balances, 20_000.0))
+    assert await worker.engine.storage.call(quotas._keys.demands, "HLEN", quotas._keys.demands) == stored
