@@ -11,6 +11,7 @@ import argparse
 import asyncio
 import contextlib
 import logging
+import math
 import multiprocessing
 import os
 import struct
@@ -26,12 +27,16 @@ from bench.frames import compact, flexible_request
 from bench.scale.masters import Load, Master, cluster
 from bench.servers import resident_megabytes
 from redbroker.broker.listeners import listeners_of
+from redbroker.broker.quotas import EXCHANGE_S
 from redbroker.broker.server import serving
 from redbroker.broker.shared_settings import shared_settings
 from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.engine.cluster.demands import exchange_demands
 from redbroker.engine.cluster.features import ANNOUNCED
+from redbroker.engine.cluster.list_copy import SPREAD, whole_list_s
 from redbroker.engine.cluster.workers import NODES_MAX
+from redbroker.engine.groups.maintenance import REFRESH_S
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.scripts import script
@@ -44,6 +49,8 @@ IDLE_TURN_S = 0.05
 HEARTBEATS = 200
 REPLAYED = 200
 """Commands for each master, at least. Ten times as many for the one with the metadata: the others are averaged."""
+PAUSE_S = 0.0004
+"""Between replayed polls: about as much as between those of 1,000 workers. Other commands come in bursts."""
 SETTLE_S = 2.0
 """Maintenance follows a change of the workers within this time."""
 OF_OTHERS = {script("register_worker").sha, script("deregister_worker").sha}
@@ -81,6 +88,7 @@ class Simulation:
             async with self._step("one heartbeat", engine, per=HEARTBEATS):
                 for _ in range(HEARTBEATS):
                     await engine.workers.refresh()
+            await self._whole_lists(engine)
             async with self._step("round of retention", engine):
                 await engine.janitor.trim()
             async with self._step("scrape of metrics", engine):
@@ -98,6 +106,7 @@ class Simulation:
                     await asyncio.gather(engine.janitor.trim(), asyncio.sleep(SETTLE_S))
             async with self._step("Metadata, all topics, after that", engine, replay=False):
                 await metadata(server.port, None)
+            await self._quotas(engine)
 
     async def app(self) -> None:
         """Measure a process that uses the SDK."""
@@ -107,14 +116,36 @@ class Simulation:
 
     async def _idle(self, name: str, engine: Engine) -> None:
         megabytes = resident_megabytes(os.getpid())
-        async with self._step(name, engine, per=self._sizes.idle_seconds):
+        async with self._step(name, engine, per=self._sizes.idle_seconds, least=REPLAYED // 2, pause_s=PAUSE_S):
             await asyncio.sleep(self._sizes.idle_seconds)
         print(f"  it has {megabytes:.0f} MB")
 
+    async def _whole_lists(self, engine: Engine) -> None:
+        """Idle workers do this, too, but too rarely for `_idle`."""
+        sizes = self._sizes
+        for name, key, size in (
+            ("groups", self._keys.groups, sizes.groups), ("ids", self._keys.transactional_ids, sizes.ids)
+        ):  # fmt: skip
+            interval_s = max(REFRESH_S * engine.workers.stretch(), whole_list_s(size, sizes.workers) * fmean(SPREAD))
+            async with self._step(f"  list of all {name}, per second", engine, per=interval_s, least=2):
+                await engine.storage.call(key, "HGETALL", key)
+
+    async def _quotas(self, engine: Engine) -> None:
+        """Every worker needs more of one quota than it gets. The others report that once, and never expire."""
+        key, demands = self._keys.demands, {"producer_byte_rate:user": math.inf}
+        stored = b"%d %b" % (1000 * (time.time() + 3600), orjson.dumps(demands))
+        others = (each.node_id for each in engine.workers.live() if each.node_id != engine.workers.node_id)
+        await engine.storage.call(key, "HSET", key, *(word for node_id in others for word in (node_id, stored)))
+        pause_s, count = EXCHANGE_S * engine.workers.stretch(), self._sizes.workers // 2
+        async with self._step("all share a quota, per second", engine, per=count * pause_s, pause_s=PAUSE_S):
+            await engine.storage.call(key, "DEL", self._keys.demand_totals)  # they expire once in so many calls
+            for _ in range(count):
+                await exchange_demands(engine.storage, self._keys, engine.workers.node_id, demands, pause_s)
+
     @contextlib.asynccontextmanager
     async def _step(
-        self, name: str, engine: Engine, *, per: float = 1, replay: bool = True,
-        change: Callable[[Engine, int], Awaitable[object]] | None = None,
+        self, name: str, engine: Engine, *, per: float = 1, replay: bool = True, least: int = REPLAYED,
+        pause_s: float = 0, change: Callable[[Engine, int], Awaitable[object]] | None = None,
     ) -> AsyncIterator[None]:  # fmt: skip
         """Print what the block costs this process, and what it would cost the masters if all workers did it.
 
@@ -139,7 +170,7 @@ class Simulation:
         cells = [f"{1000 * cpu_s / per:.1f}", f"{1000 * max(turns):.0f}"]
 
         def replayed(master: Master) -> Load:
-            return master.replay(OF_OTHERS, REPLAYED * (10 if master.port == first_port else 1))
+            return master.replay(OF_OTHERS, least * (10 if master.port == first_port else 1), pause_s)
 
         loads = await asyncio.to_thread(lambda: {master.port: replayed(master) for master in masters})
         first = loads.pop(first_port, None)
@@ -191,7 +222,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.scale", description=__doc__)
     for name, default in (
         ("masters", 100), ("workers", 1_000), ("partitions", 100_000), ("groups", 10_000), ("ids", 10_000),
-        ("idle-seconds", 20),
+        ("idle-seconds", 40),
     ):  # fmt: skip
         parser.add_argument(f"--{name}", type=int, default=default, help=f"default: {default}")
     sizes = parser.parse_args()

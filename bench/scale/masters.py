@@ -39,13 +39,16 @@ class Master:
         options = ["--bind", "127.0.0.1", "--port", str(port), "--save", "", "--maxmemory", "8gb"]
         options += ["--cluster-enabled", "yes", "--cluster-port", str(bus_port), "--cluster-config-file", str(nodes)]
         options += ["--cluster-node-timeout", "3600000", "--hz", "1"]  # few pings: all share one machine
+        options += ["--appendonly", "yes", "--dir", str(nodes.parent), "--appenddirname", nodes.stem]
         self.server = Server([binary, *options])
         self.client = redis.Redis("127.0.0.1", self.port)
         self._monitor: socket.socket | None = None
+        self._connected: set[bytes] = set()  # the addresses of the clients when the recording began
 
     def record(self) -> None:
         """Begin to record the commands of clients."""
-        self._monitor = socket.create_connection(("127.0.0.1", self.port), START_SECONDS_MAX)
+        self._connected = {each["addr"].encode() for each in self.client.client_list()}
+        self._monitor = self._connect()
         self._monitor.sendall(b"MONITOR\r\n")
         self._monitor.recv(len(b"+OK\r\n"))
 
@@ -53,34 +56,55 @@ class Master:
         """Later commands are not replayed."""
         self.client.echo(END)
 
-    def replay(self, skipped: Set[bytes], least: int) -> Load:
+    def replay(self, skipped: Set[bytes], least: int, pause_s: float = 0) -> Load:
         """Send the recorded commands again, each alone, and measure the server. That includes its system calls.
 
-        Commands with one of the `skipped` words are left out. The others are repeated until `least` were sent.
-        """
-        commands = list(self._recorded({b"SSUBSCRIBE", b"HELLO", b"CLIENT", *skipped}))
-        if not commands:
-            return Load(0, 0, 0)
-        replays = math.ceil(least / len(commands))
-        with socket.create_connection(("127.0.0.1", self.port), START_SECONDS_MAX) as connection:
-            reader, nbytes, began_s = hiredis.Reader(), 0, exact_cpu_seconds(self.server.pid)
-            for command in commands * replays:
-                connection.sendall(command)
-                while reader.gets() is False:
-                    reader.feed(received := receive(connection))
-                    nbytes += len(received)
-            return Load(len(commands), nbytes / replays, (exact_cpu_seconds(self.server.pid) - began_s) / replays)
+        Commands with one of the `skipped` words are left out. The others are repeated until `least` were sent. A
+        connection that was opened during the recording is opened again each time.
 
-    def _recorded(self, skipped: Set[bytes]) -> Iterator[bytes]:
+        A server that has slept for `pause_s` needs about half as much again for a command as one that is kept busy.
+        """
+        clients = self._recorded({b"SSUBSCRIBE", *skipped})
+        count = sum(map(len, clients.values()))
+        if not count:
+            return Load(0, 0, 0)
+        replays, nbytes = math.ceil(least / count), 0
+        with self._connect() as kept:
+            began_s = exact_cpu_seconds(self.server.pid)
+            for client, commands in [*clients.items()] * replays:
+                with contextlib.nullcontext(kept) if client in self._connected else self._connect() as connection:
+                    for command in commands:
+                        nbytes += ask(connection, command)
+                        if pause_s and connection is kept:  # a new connection sends its commands together
+                            time.sleep(pause_s)
+            return Load(count, nbytes / replays, (exact_cpu_seconds(self.server.pid) - began_s) / replays)
+
+    def _connect(self) -> socket.socket:
+        return socket.create_connection(("127.0.0.1", self.port), START_SECONDS_MAX)
+
+    def _recorded(self, skipped: Set[bytes]) -> dict[bytes, list[bytes]]:
+        """The commands, by the address of their client."""
         assert self._monitor is not None
+        clients: dict[bytes, list[bytes]] = {}
         with self._monitor, self._monitor.makefile("rb") as lines:
             for line in lines:
                 source, _, text = line.partition(b"] ")
                 words = [codecs.escape_decode(word)[0] for word in WORD.findall(text)]
                 if words[1:] == [END.encode()]:
-                    return
+                    break
                 if not source.endswith(b"lua") and skipped.isdisjoint(words):
-                    yield hiredis.pack_command(tuple(words))
+                    clients.setdefault(source.split()[-1], []).append(hiredis.pack_command(tuple(words)))
+        return clients
+
+
+def ask(connection: socket.socket, command: bytes) -> int:
+    """Send a command, and return the size of its reply."""
+    connection.sendall(command)
+    reader, nbytes = hiredis.Reader(), 0
+    while reader.gets() is False:
+        reader.feed(received := receive(connection))
+        nbytes += len(received)
+    return nbytes
 
 
 def exact_cpu_seconds(pid: int) -> float:
