@@ -18,6 +18,7 @@ CONFIG = {
     "enable.auto.offset.store": False,
     "queued.min.messages": 1_000_000,
     "queued.max.messages.kbytes": 262_144,
+    "fetch.queue.backoff.ms": 10,  # a server that fills the queue would otherwise get no request for a second
 }
 SILENCE_SECONDS_MAX = 20.0
 
@@ -31,7 +32,7 @@ def consume(bootstrap: str, topic: str, records: int, **config: Any) -> dict[str
         raise TimeoutError(f"no record within {SILENCE_SECONDS_MAX:g} s")
     started, cpu, seen = time.perf_counter(), time.process_time(), first
     while seen < records:
-        messages = consumer.consume(10_000, 0.2)
+        messages = consumer.consume(min(10_000, records - seen), 0.2)  # it waits until it has so many
         seen += len(messages)
         if time.perf_counter() - started > 60:
             raise TimeoutError(f"{seen} of {records} records within 60 s")
