@@ -169,14 +169,15 @@ class Simulation:
             master.mark_end()
         cells = [f"{1000 * cpu_s / per:.1f}", f"{1000 * max(turns):.0f}"]
 
-        def replayed(master: Master) -> Load:
+        def replayed(master: Master) -> tuple[Load, Load]:
             return master.replay(OF_OTHERS, least * (10 if master.port == first_port else 1), pause_s)
 
         loads = await asyncio.to_thread(lambda: {master.port: replayed(master) for master in masters})
-        first = loads.pop(first_port, None)
-        for some in ([first] if first else [], [*loads.values()]):
-            totals = [fmean(each) * self._sizes.workers / per for each in zip(*some, strict=True)]
-            cells += [f"{totals[0]:.0f}", f"{totals[1] / 1e6:.1f}", f"{1000 * totals[2]:.0f}"] if some else [""] * 3
+        opened = mean_of(new for _, new in loads.values())  # each process connects to other masters, at random
+        for is_first in (True, False):
+            kept = mean_of(old for port, (old, _) in loads.items() if (port == first_port) == is_first)
+            totals = [(old + new) * self._sizes.workers / per for old, new in zip(kept, opened, strict=False)]
+            cells += [f"{totals[0]:.0f}", f"{totals[1] / 1e6:.1f}", f"{1000 * totals[2]:.0f}"] if kept else [""] * 3
         print(ROW.format(name, *cells), flush=True)
 
     def _register(self, engine: Engine, number: int) -> Awaitable[object]:
@@ -191,6 +192,11 @@ class Simulation:
         names = (keys.workers, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent)
         node_id = next(each.node_id for each in engine.workers.live() if str(each) == address)
         return engine.storage.run(script("deregister_worker"), names, (node_id, number, address))
+
+
+def mean_of(loads: Iterable[Load]) -> list[float]:
+    """The mean of each field. Empty without loads."""
+    return [fmean(each) for each in zip(*loads, strict=True)]
 
 
 async def each_of(numbers: Iterable[int], call: Callable[[int], Awaitable[object]]) -> None:

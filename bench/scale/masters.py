@@ -56,15 +56,19 @@ class Master:
         """Later commands are not replayed."""
         self.client.echo(END)
 
-    def replay(self, skipped: Set[bytes], least: int, pause_s: float = 0) -> Load:
+    def replay(self, skipped: Set[bytes], least: int, pause_s: float = 0) -> tuple[Load, Load]:
         """Send the recorded commands again, each alone, and measure the server. That includes its system calls.
 
-        Commands with one of the `skipped` words are left out. The others are repeated until `least` were sent. A
-        connection that was opened during the recording is opened again each time.
+        Returns the load by the connections that were open before, and by new ones, which are opened again each time.
+        Commands with one of the `skipped` words are left out. The others are repeated until `least` were sent.
 
         A server that has slept for `pause_s` needs about half as much again for a command as one that is kept busy.
         """
         clients = self._recorded({b"SSUBSCRIBE", *skipped})
+        old = {client: clients.pop(client) for client in self._connected & clients.keys()}
+        return self._replay(old, least, pause_s), self._replay(clients, least, 0)  # these send their commands together
+
+    def _replay(self, clients: dict[bytes, list[bytes]], least: int, pause_s: float) -> Load:
         count = sum(map(len, clients.values()))
         if not count:
             return Load(0, 0, 0)
@@ -75,7 +79,7 @@ class Master:
                 with contextlib.nullcontext(kept) if client in self._connected else self._connect() as connection:
                     for command in commands:
                         nbytes += ask(connection, command)
-                        if pause_s and connection is kept:  # a new connection sends its commands together
+                        if pause_s:
                             time.sleep(pause_s)
             return Load(count, nbytes / replays, (exact_cpu_seconds(self.server.pid) - began_s) / replays)
 

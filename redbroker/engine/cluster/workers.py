@@ -47,8 +47,8 @@ CLUSTER_ID = "cluster id"
 """Workers register it like a setting that must be the same in all of them."""
 NODES_MAX = 1_000
 """Addresses with a node id. If there are more, those without a live worker lose theirs."""
-HEARTBEATS_PER_S = 500
-"""Of all workers together. One master handles them all."""
+HEARTBEAT_GAP_MS = 6
+"""Between the heartbeats of all workers, because one master handles them. A short timeout makes it shorter."""
 KEYS_AT_ONCE = 1_000
 """For so many partitions or groups the owner is checked before other tasks may run."""
 LED_TOPICS_MAX = 100_000
@@ -338,7 +338,7 @@ class Workers:
     @property
     def heartbeat_ms(self) -> float:
         """The time between two heartbeats. Hundreds of workers send fewer, as far as `worker_timeout_ms` allows."""
-        wanted_ms = max(self._settings.worker_heartbeat_ms, 1000 * len(self.live()) / HEARTBEATS_PER_S)
+        wanted_ms = max(self._settings.worker_heartbeat_ms, HEARTBEAT_GAP_MS * len(self.live()))
         return min(wanted_ms, self._settings.worker_timeout_ms // 3)
 
     async def run(self) -> None:

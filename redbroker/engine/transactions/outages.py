@@ -2,9 +2,8 @@
 
 A transaction may only time out if its client could commit it. So its deadline moves by the length of each outage.
 
-Every second, each master returns its time; in a large cluster, every two seconds. A gap between two replies is an
-outage: Redis did not respond, this process was paused, or the clock of the server jumped. All times are those of the
-servers.
+Every second, each master returns its time; in a large cluster, less often. A gap between two replies is an outage:
+Redis did not respond, this process was paused, or the clock of the server jumped. All times are those of the servers.
 """
 
 from __future__ import annotations
@@ -20,7 +19,6 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
 
 PROBE_S = 1.0
-PROBE_S_MAX = 2.0
 GAP_MS = 2_500
 """A longer time without a reply is an outage. What the pause is longer than `PROBE_S` is added."""
 OUTAGES_MAX = 100
@@ -55,7 +53,7 @@ class Outages:
 
     @property
     def _pause_s(self) -> float:
-        return min(PROBE_S * self._stretch(), PROBE_S_MAX)
+        return PROBE_S * self._stretch()
 
     def _is_outage(self, silent_ms: int) -> bool:
         return silent_ms > GAP_MS + 1000 * (self._pause_s - PROBE_S)

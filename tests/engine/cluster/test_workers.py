@@ -570,7 +570,7 @@ async def test_a_worker_remembers_its_partitions_until_they_or_the_workers_chang
 
 
 @pytest.mark.parametrize(
-    ("count", "timeout_ms", "heartbeat_ms"), [(250, 9_000, 500), (1_000, 9_000, 2_000), (1_000, 1_500, 500)]
+    ("count", "timeout_ms", "heartbeat_ms"), [(80, 9_000, 500), (1_000, 60_000, 6_000), (1_000, 9_000, 3_000)]
 )
 async def test_many_workers_send_fewer_heartbeats_if_the_timeout_allows(storage, count, timeout_ms, heartbeat_ms):
     own = Workers(storage, KEYS, Settings(worker_timeout_ms=timeout_ms))

@@ -23,9 +23,9 @@ async def test_a_deadline_moves_by_the_outages_in_its_transaction() -> None:
 
 async def test_the_longer_pauses_of_a_large_cluster_are_no_outages() -> None:
     outages = Outages(MemoryStorage(lambda: 0), lambda: 4)
-    for now_ms in (0, 3_000, 6_000, 10_000):
+    for now_ms in (0, 5_000, 10_000, 16_000):
         outages.replied("a", now_ms)
-    assert outages.deadline_ms("a", 0, 20_000, 13_000) == 24_000
+    assert outages.deadline_ms("a", 0, 20_000, 21_000) == 26_000
 
 
 async def test_an_outage_counts_before_it_ends() -> None:
