@@ -70,7 +70,7 @@ spec:
         - {name: REDBROKER_CONSOLE, value: read}
         envFrom:
         - secretRef: {name: redbroker-bucket, optional: true}
-        image: redbroker:0.6.0
+        image: redbroker:0.7.0
         lifecycle:
           preStop:
             exec:

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from redbroker.streams.windows import tumbling as tumbling
     from redbroker.types import TopicPartition as TopicPartition
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 HOMES = {
     "Aborted": "redbroker.client.errors",
