@@ -33,11 +33,21 @@ if not group_type and epoch >= 0 then
   return reject('ILLEGAL_GENERATION', 'the group does not exist')
 end
 
+-- Member ids and client ids can contain spaces, so each number in `owner` may be the epoch. If the text before one is
+-- the id of another member, the owner is uncertain. Then, and after too many numbers, the current epoch is required.
+local NUMBERS_MAX = 20
 local function owned_since(partition, member_id, epoch)
-  local owner = redis.call('HGET', assignment, partition) or ''
-  if string.sub(owner, 1, #member_id + 1) ~= member_id .. ' ' then return false end
-  local since = string.match(owner, '^%d+', #member_id + 2) -- nil: the owner has a longer id with a space
-  return since ~= nil and tonumber(since) <= epoch
+  local owner, numbers, since = redis.call('HGET', assignment, partition) or '', 0, nil
+  for space, number in string.gmatch(owner, '() (%d+)%f[ ]') do
+    local id = string.sub(owner, 1, space - 1)
+    numbers = numbers + 1
+    if id == member_id then
+      since = tonumber(number)
+    elseif numbers > NUMBERS_MAX or redis.call('HEXISTS', sessions, id) == 1 then
+      return false
+    end
+  end
+  return since ~= nil and since <= epoch
 end
 
 local function may_commit(member_id, epoch, current)

@@ -15,6 +15,7 @@ from redbroker.engine.groups.maintenance import Maintenance
 from redbroker.engine.groups.offsets import NO_COMMIT, Commit, Committed
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.classic_group import Leave, LeaveGroup
+from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.types import TopicPartition
 from tests.support.engines import engine_on
 from tests.support.errors import error_of
@@ -25,6 +26,7 @@ from tests.support.waiting import until
 
 FAST = {"group_initial_rebalance_delay_ms": 20, "group_min_session_timeout_ms": 100, "group_tend_ms": 50}
 ORDERS = TopicPartition("orders", 0)
+STALE = ErrorCode.STALE_MEMBER_EPOCH
 
 
 def opened(server: Any, **settings: Any) -> AbstractAsyncContextManager[Engine]:
@@ -299,3 +301,23 @@ async def test_an_offset_in_an_unknown_form_stays(engine: Engine, valkey: Server
     [lag] = await engine.lags.read(["g"])
     assert isinstance(lag, KafkaError)
     assert valkey.command("HGET", "rb:{g:g}:offsets", "orders:0").decode() == entry
+
+
+@pytest.mark.parametrize(("owner", "client", "other"), [("a 0", "c", "a"), ("a 0 x", "c", "a"), ("a", "0 c", "a 1")])
+async def test_a_stale_commit_is_not_confused_by_spaces_in_ids(
+    engine: Engine, valkey: Server, owner: str, client: str, other: str
+) -> None:
+    """The owner of a partition is stored as `member id epoch client host`. This text also fits the other member."""
+    await engine.topics.create("orders", 1)
+    joining: dict[str, Any] = {"rebalance_timeout_ms": 10_000, "owned": frozenset(), "client_id": client}
+    joined = await engine.groups.handle("g", ConsumerHeartbeat(owner, 0, topics=("orders",), **joining))
+    later = await engine.groups.handle("g", ConsumerHeartbeat(other, 0, topics=("other",), **joining))
+    old, commits = joined.member_epoch, [Commit("orders", 0, 7)]
+    assert later.member_epoch > old
+    assert valkey.command("HGET", "rb:{g:g}:assignment", "orders:0").startswith(f"{owner} 1 {client}".encode())
+    assert await error_of(engine.offsets.commit("g", commits, member_id=other, epoch=old)) is STALE
+
+    await engine.groups.handle("g", ConsumerHeartbeat(other, -1))
+    assert (await engine.groups.handle("g", ConsumerHeartbeat(owner, old))).member_epoch > old
+    assert await engine.offsets.commit("g", commits, member_id=owner, epoch=old) == [None]
+    assert await error_of(engine.offsets.commit("g", commits, member_id=owner, epoch=old - 1)) is STALE
