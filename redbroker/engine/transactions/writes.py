@@ -68,12 +68,17 @@ class TransactionalWrites:
             instance_id=instance_id,
         )  # fmt: skip
         try:
-            return await commit()
+            try:
+                return await commit()
+            except KafkaError as error:
+                if error.code is not ErrorCode.CONCURRENT_TRANSACTIONS:
+                    raise
+                await self._abandoned.end_offsets(group)
+                return await commit()
         except KafkaError as error:
-            if error.code is not ErrorCode.CONCURRENT_TRANSACTIONS:
-                raise
-            await self._abandoned.end_offsets(group)
-            return await commit()
+            if error.code is ErrorCode.INVALID_TXN_STATE:  # it has just ended: raise PRODUCER_FENCED if that is why
+                await self._transactions.add(name, producer, groups=[group], new=False)
+            raise
 
     async def again(
         self, name: str, append: Append, error: KafkaError, timeout_ms: int, *, add: bool

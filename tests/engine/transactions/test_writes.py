@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
+from redbroker.engine import Engine
+from redbroker.engine.groups.offsets import Commit
+from redbroker.engine.groups.pending_offsets import PendingOffsets
 from redbroker.engine.log.log import Append, Appended
 from redbroker.errors import ErrorCode, KafkaError
 from tests.support.engines import engine_on
-from tests.support.errors import code_of
+from tests.support.errors import code_of, error_of
 from tests.support.servers import Server
+from tests.support.transactions import TransactionalProducer
 from tests.support.worker import a_batch
 
 
@@ -44,3 +49,16 @@ async def test_a_worker_that_remembers_the_last_transaction_finds_the_present_on
             await transactions.end("shop", producer, commit=True, bumps=False, number=number)
         late = await writes.again("shop", sent[-1], KafkaError(ErrorCode.INVALID_TXN_STATE), 1000, add=False)
         assert code_of(late) is ErrorCode.INVALID_TXN_STATE
+
+
+async def test_a_producer_that_is_fenced_while_it_commits_offsets_learns_that_it_is(
+    producer: TransactionalProducer, engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = PendingOffsets.commit
+
+    async def late(*args: Any, **named: Any) -> Any:
+        await TransactionalProducer(engine).begin()
+        return await commit(*args, **named)
+
+    monkeypatch.setattr(PendingOffsets, "commit", late)
+    assert await error_of(producer.commit_offset("g", Commit("orders", 0, 1))) is ErrorCode.PRODUCER_FENCED
