@@ -212,6 +212,9 @@ class Announcements:
             text, _, counter = message.partition(b" ")
             if counter.isdigit() and self._is_own(counter):
                 end = int(text) if text.isdigit() else -1  # of a partition, or -1 for a group
+                if not int(counter) and known.confirmed:  # it is deleted; if it was empty, no counter shows that
+                    self._begin(known)  # readers must not use the state that they have read before
+                    known.wake_all()
                 if not self.gate(channel, end, int(counter)):
                     self._announced(known, end, int(counter))
         for callback in known.listeners:

@@ -313,6 +313,20 @@ async def test_a_deleted_topic_is_an_error(server: Server, version: int) -> None
         assert [each.error_code for each in results(await both.ask())] == [unknown, unknown]
 
 
+@pytest.mark.parametrize("name", [b"test", b"long"])
+async def test_the_deletion_of_an_empty_topic_ends_the_wait_with_an_error(server: Server, name: bytes) -> None:
+    engine, consumer = server.engine, Consumer(server, name=name, max_wait_ms=1)
+    await subscribed(engine, "orders", 0)
+    await consumer.fetch(0)
+    consumer.fields["max_wait_ms"] = 3_000
+    answer = asyncio.create_task(consumer.fetch(0))
+    await until(lambda: engine.announcements.awaited(tail_of(engine, "orders", 0)))
+    await engine.topics.delete("orders")
+    async with asyncio.timeout(2):
+        assert (await answer).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    consumer.close()
+
+
 async def test_a_deleted_log_is_an_error_before_the_topics_are_reloaded(server: Server, settings: Settings) -> None:
     consumer, answer = await following(server, max_wait_ms=20_000)
     async with Engine.open(settings) as other:
