@@ -1,10 +1,13 @@
 -- store_result: stores the result of a job for `ttl_ms`, and announces it.
 --
+-- If Redis is full, a small result is stored, so that its job can be acknowledged. Large ones could use all the memory.
+--
 -- KEYS     result
 -- ARGV     value ttl_ms:int cancelled:int
 -- RETURNS  done
--- USES     share_ranges
+-- USES     share_ranges allow_when_full
 
+if #value <= 4096 then allow_when_full(result) end
 redis.call('HSET', result, 'value', value)
 if cancelled == 1 then redis.call('HSET', result, 'cancel', 1) end
 redis.call('PEXPIRE', result, ttl_ms)

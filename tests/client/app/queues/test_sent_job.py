@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import threading
 import time
@@ -17,6 +18,9 @@ from redbroker import Job, JobError, JobStatus, KafkaError, RedBroker, Retry, Tr
 from redbroker.client.app.queues import sent_job
 from redbroker.client.app.queues.attempt import Attempt
 from redbroker.engine.shares.results import Results
+from redbroker.errors import ErrorCode
+from tests.support.errors import error_of
+from tests.support.failures import configured
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -309,3 +313,22 @@ async def test_without_redis_a_question_fails_soon(monkeypatch: pytest.MonkeyPat
                 with pytest.raises(KafkaError) as error:
                     await ask()
                 assert "delivery_timeout_ms" not in str(error.value)
+
+
+async def test_a_job_that_ends_while_redis_is_full_is_not_repeated(valkey: Server, web: RedBroker) -> None:
+    service = Service(valkey.url, drain_s=2)
+    with contextlib.ExitStack() as full:
+        async with service.app:
+            job = await service.export.send(3)
+            await reaches(web, job.id, "running")
+            full.enter_context(configured(valkey, "maxmemory", "1"))
+            service.go.set()
+    async with service.app:
+        await reaches(web, job.id, "succeeded")
+    assert service.seen == ["began"]
+
+
+async def test_a_large_result_waits_while_redis_is_full(valkey: Server, web: RedBroker) -> None:
+    with configured(valkey, "maxmemory", "1"):
+        await web.engine.results.store("small", bytes(4_096))
+        assert await error_of(web.engine.results.store("large", bytes(4_097))) is ErrorCode.KAFKA_STORAGE_ERROR
