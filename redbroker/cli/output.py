@@ -8,7 +8,8 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
-from redbroker.cli.shared import Format
+from redbroker.cli.shared import Format, warn
+from redbroker.errors import KafkaError
 from redbroker.logs import json_for, printable, printable_lines
 from redbroker.operations.wording import age
 
@@ -111,16 +112,17 @@ def table(rows: Sequence[dict[str, Any]]) -> RenderableType:
 async def watch(
     read: Callable[[], Awaitable[T]], render: Callable[[T], RenderableType], every_s: float, output: Format
 ) -> NoReturn:
-    """Read and print a value every `every_s` seconds: as a live page on a terminal, else one after another."""
-    import asyncio
+    """Read and print a value every `every_s` seconds: as a live page on a terminal, else one after another.
 
+    After the first value, a retriable error is only a warning.
+    """
     from rich.live import Live
 
     screen = console()
     live = Live(console=screen, auto_refresh=False) if output is Format.TEXT and screen.is_terminal else None
     with live or nullcontext():
+        value = await read()
         while True:
-            value = await read()
             if output is Format.JSON:
                 print_json(value)
                 sys.stdout.flush()
@@ -128,7 +130,28 @@ async def watch(
                 live.update(render(value), refresh=True)
             else:
                 screen.print(render(value))
-            await asyncio.sleep(every_s)
+            value = await _next_value(read, every_s)
+
+
+async def _next_value(read: Callable[[], Awaitable[T]], every_s: float) -> T:
+    """Read after `every_s` seconds, and again at this interval until it succeeds."""
+    import asyncio
+
+    warned = False
+    while True:
+        await asyncio.sleep(every_s)
+        try:
+            value = await read()
+        except KafkaError as error:
+            if not error.retriable:
+                raise
+            if not warned:
+                warn(f"{printable(error.message).removesuffix('.')}. The watch goes on")
+            warned = True
+        else:
+            if warned:
+                print("note: the watch is up to date again", file=sys.stderr)
+            return value
 
 
 COUNTS = frozenset({

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import subprocess
 import time
@@ -100,6 +101,25 @@ def test_watch_refreshes_until_ctrl_c(storage: Server) -> None:
         watching.send_signal(signal.SIGINT)
         assert (watching.wait(10), watching.stderr.read()) == (130, b"")
     assert [len(look) for look in looks] == [3, 3]
+
+
+def test_watch_goes_on_after_redis_was_away() -> None:
+    env = os.environ | {"REDBROKER_STORAGE_TIMEOUT_MS": "500"}
+    with Server("--appendonly", "yes", "--appendfsync", "always") as server:
+        words = [*REDBROKER, "lag", "--watch", "--every", "0.1", "--format", "json", "--storage", server.url]
+        with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=env, text=True) as watching:
+            assert watching.stdout
+            assert watching.stderr
+            try:
+                assert watching.stdout.readline() == "[]\n"
+                server.kill()
+                warning = next((line for line in watching.stderr if "The watch goes on." in line), "")
+                assert warning.startswith("warning: ") and server.address in warning
+                server.start()
+                assert "note: the watch is up to date again\n" in watching.stderr
+            finally:
+                watching.send_signal(signal.SIGINT)
+            assert watching.wait(10) == 130
 
 
 def test_a_closed_pipe_ends_watch(storage: Server) -> None:
