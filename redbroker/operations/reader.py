@@ -98,7 +98,8 @@ class Reader:
             index = read.partition
             if isinstance(result, ReadResult):
                 read_now.append((read, result))
-                self.failed_since_s.pop(index, None)
+                if result.batches or read.offset >= result.last_stable_offset:  # otherwise the bucket is asked again
+                    self.failed_since_s.pop(index, None)
                 batches = hide_aborted(result.batches, result.aborted) if result.aborted else result.batches
                 for stored in batches:
                     if self.ends is not None and stored.base_offset >= self.ends[index]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import threading
@@ -12,16 +13,19 @@ from typing import Any
 import orjson
 import pytest
 
+from redbroker.broker.server import serving
 from redbroker.cli import grep
 from redbroker.cli.consume import json_printer, text_printer
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
+from redbroker.engine.tier.bucket import Bucket, MissingObject
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.reader import Reader
 from redbroker.wire.records import Record, build_batch
 from tests.support.command import REDBROKER, command, failure, own_process
 from tests.support.servers import Server
+from tests.support.tiered import copied_topic, tiered_engine
 
 RECORD = Record(7, 1_700_000_000_000, b"k", b"v", [("a", b"1"), ("b", None)])
 
@@ -188,3 +192,23 @@ def on_terminal(words: list[str]) -> bytes:
     finally:
         os.close(ours)
         os.close(terminal)
+
+
+async def test_records_that_a_slow_bucket_has_lost_are_an_error_at_the_kafka_port(
+    valkey: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """While the worker asks the bucket again, its responses have no error, and no records."""
+
+    async def lost(*_: object) -> None:
+        await asyncio.sleep(0.2)
+        raise MissingObject(ErrorCode.KAFKA_STORAGE_ERROR, "The bucket does not have the object.")
+
+    async with tiered_engine(valkey.url, tmp_path) as engine:
+        await copied_topic(engine, 10)
+    monkeypatch.setattr(Bucket, "get", lost)
+    settings = Settings(storage_url=valkey.url, tier_url=f"file://{tmp_path}", host="127.0.0.1", port=0, http_port=None)
+    async with Engine.open(settings) as engine, serving(engine, settings) as worker:
+        words = "consume", "t", "--bootstrap-server", f"127.0.0.1:{worker.port}"
+        result = await asyncio.to_thread(own_process, *words, storage_timeout_ms="1500")
+    assert result.code == 1
+    assert "t:0: the worker cannot read offset 0 from the bucket or from Redis" in result.err

@@ -80,6 +80,12 @@ class PortLog:
         return results
 
     async def _error(self, result: Any, read: Read) -> KafkaError | None:
+        if result.error_code == ErrorCode.KAFKA_STORAGE_ERROR:  # Fetch has no error messages
+            return KafkaError(
+                ErrorCode.KAFKA_STORAGE_ERROR,
+                f"{read.topic.name}:{read.partition}: the worker cannot read offset {read.offset} from the bucket or"
+                " from Redis. Its log has the reason.",
+            )
         return await self._connection.error(result, Right.READ_TOPIC, read.topic.name)
 
     async def wait(self, reads: Sequence[tuple[Read, ReadResult]], missing_bytes: int, timeout_s: float) -> None:
