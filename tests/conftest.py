@@ -46,6 +46,14 @@ def pytest_collection() -> Iterator[None]:
         gc.set_threshold(20_000)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def nothing_frozen() -> Iterator[None]:
+    """Commands and apps exclude all objects from garbage collection. Here, these would include the clients of tests."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(gc, "freeze", lambda: None)
+        yield
+
+
 @pytest.fixture(scope="module", autouse=True)
 def collected() -> Iterator[None]:
     """End the Kafka clients that a module has left. Otherwise they connect to ports that later tests may use."""
