@@ -10,15 +10,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import short_message
-from redbroker.broker.requests.group_descriptions import assignment_of, described_groups, require_group
-from redbroker.engine.groups.errors import coordinator_error
-from redbroker.errors import KafkaError
+from redbroker.broker.requests.group_descriptions import assignment_of, error_response, groups_response, require_group
 from redbroker.machines.assignors import NONE
 from redbroker.machines.consumer_group import ConsumerGroup
 
@@ -65,7 +63,6 @@ API = api(
             authorized_operations      i32    0+  =-2147483648
     """,
 )
-Response = API.Response
 Described = API.response.struct("groups")
 Member = API.response.struct("groups.members")
 
@@ -74,15 +71,10 @@ CLASSIC_MEMBER, CONSUMER_MEMBER = 0, 1
 
 @API
 async def consumer_group_describe(request: Any, ctx: RequestContext) -> Any:
-    groups = await described_groups(
-        request.group_ids, ctx, described_group, rejected, nbytes, operations=request.include_authorized_operations
-    )
-    return Response(groups=groups)
+    return await groups_response(request, API.response, ctx, described_group, nbytes)
 
 
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(groups=[rejected(name, error) for name in dict.fromkeys(request.group_ids)])
+API.on_error(partial(error_response, API.response))
 
 
 def described_group(name: str, group: ConsumerGroup, ctx: RequestContext) -> Any:
@@ -113,10 +105,6 @@ def described_group(name: str, group: ConsumerGroup, ctx: RequestContext) -> Any
             for member in group.members.values()
         ],
     )
-
-
-def rejected(name: str, error: KafkaError) -> Any:
-    return Described(error_code=coordinator_error(error), error_message=short_message(error), group_id=name)
 
 
 def nbytes(described: Any) -> int:

@@ -8,16 +8,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import short_message
-from redbroker.broker.requests.group_descriptions import described_groups, require_group, require_topics
+from redbroker.broker.requests.group_descriptions import error_response, groups_response, require_group, require_topics
 from redbroker.broker.requests.streams_groups import task_ids
-from redbroker.engine.groups.errors import coordinator_error
-from redbroker.errors import KafkaError
 from redbroker.machines.streams.assignor import Task, Tasks
 from redbroker.machines.streams.group import StreamsGroup
 from redbroker.machines.streams.member import Member
@@ -107,18 +105,14 @@ NOT_STORED = 1
 
 @API
 async def streams_group_describe(request: Any, ctx: RequestContext) -> Any:
-    groups = await described_groups(
-        request.group_ids, ctx, described_group, rejected, nbytes, operations=request.include_authorized_operations
-    )
-    for each in groups:
+    response = await groups_response(request, API.response, ctx, described_group, nbytes)
+    for each in response.groups:
         if request.include_topology_description and not each.error_code:
             each.topology_description_status = NOT_STORED
-    return Response(groups=groups)
+    return response
 
 
-@API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(groups=[rejected(name, error) for name in dict.fromkeys(request.group_ids)])
+API.on_error(partial(error_response, API.response))
 
 
 def described_group(name: str, group: StreamsGroup, ctx: RequestContext) -> Any:
@@ -185,10 +179,6 @@ def described_member(member: Member, target: Tasks) -> Any:
         assignment=assignment("assignment", member.assigned),
         target_assignment=assignment("target_assignment", target),
     )
-
-
-def rejected(name: str, error: KafkaError) -> Any:
-    return Described(error_code=coordinator_error(error), error_message=short_message(error), group_id=name)
 
 
 def nbytes(described: Any) -> int:

@@ -7,13 +7,15 @@ ask for fewer groups.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 from uuid import UUID
 
 from redbroker.broker.authorizer import ResourceType, Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import in_turns
+from redbroker.broker.requests.admin import in_turns, short_message
 from redbroker.broker.requests.groups import rejected_groups
+from redbroker.engine.groups.errors import coordinator_error
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import AssignedGroup
 from redbroker.machines.assignors import Partitions
@@ -54,6 +56,27 @@ async def described_groups(
             remaining_bytes -= nbytes(entry)
             entries.append(entry)
     return entries
+
+
+async def groups_response(
+    request: Any, response: Struct, ctx: RequestContext, describe: Callable[[str, Any, RequestContext], Any],
+    nbytes: Callable[[Any], int],
+) -> Any:  # fmt: skip
+    """Return the response of ConsumerGroupDescribe, ShareGroupDescribe or StreamsGroupDescribe."""
+    rejected, operations = partial(rejected_entry, response), request.include_authorized_operations
+    groups = await described_groups(request.group_ids, ctx, describe, rejected, nbytes, operations=operations)
+    return response.cls(groups=groups)
+
+
+def error_response(response: Struct, request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response of these APIs if the whole request fails."""
+    return response.cls(groups=[rejected_entry(response, name, error) for name in dict.fromkeys(request.group_ids)])
+
+
+def rejected_entry(response: Struct, name: str, error: KafkaError) -> Any:
+    """Return their entry of a group with an error."""
+    Described = response.struct("groups")
+    return Described(error_code=coordinator_error(error), error_message=short_message(error), group_id=name)
 
 
 def require_group(name: str, group: Any, wanted: str, ctx: RequestContext) -> None:
