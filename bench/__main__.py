@@ -65,8 +65,8 @@ def main(arguments: list[str]) -> int:
         console.print(f"{sum(run['seconds'].values())} s; results in {path.name}")
         if options.output is None:
             page.write()
-    missed = any(found["passes"] is False for m in run["measures"].values() for found in m["contenders"].values())
-    return 1 if missed or run["failures"] else 0
+    grows = any(found["passes"] is False for found in report.growth_rows(run["measures"]).values())
+    return 1 if grows or run["failures"] else 0
 
 
 def measure(

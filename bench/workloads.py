@@ -508,9 +508,7 @@ WORKLOADS = (
         BESIDE[1:],
     ),
     Workload(transactions_sdk, ("sdk_transactions", "sdk_commit_p99"), (KAFKA, "valkey")),
-    Workload(
-        transactions_many_partitions, ("many_partitions_p50", "many_partitions_p99"), (KAFKA, "valkey", "cluster")
-    ),
+    Workload(transactions_many_partitions, ("many_partitions_p50", "many_partitions_p99"), (*BESIDE[1:], "cluster")),
     *MANY,
     Workload(sdk_produce, ("sdk_produce_100", "sdk_produce_1k"), (BASELINE, *STORAGES)),
     Workload(

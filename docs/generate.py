@@ -56,7 +56,8 @@ def settings_page() -> str:
             "",
             "## Other limits",
             "",
-            "An error can name a limit that is not on this page, such as `topics_max`. Set it like the other settings.",
+            *rows_of(("topics_max", "partitions_max", "groups_max", "transactional_ids_max", "metadata_refresh_ms")),
+            "An error can name a limit that is not on this page. Set it like the other settings.",
             "",
         ]
     )

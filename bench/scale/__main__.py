@@ -3,6 +3,8 @@
 The masters, topics, groups and transactional ids are real. The other workers are only registered, and never time out:
 `worker_timeout_ms` is an hour.
 The commands of the worker are recorded and replayed. Their cost for the masters is multiplied by the number of workers.
+"stall" is the longest time for which the process served nothing else. One worker is a sample: rows that depend on its
+partitions and groups, such as scrapes, vary if it has few.
 """
 
 from __future__ import annotations

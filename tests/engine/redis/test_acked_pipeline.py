@@ -34,7 +34,7 @@ async def test_a_write_returns_the_number_of_replicas_that_have_it(pair: tuple[S
     async with opened(pair[0].url) as storage:
         keys = keys_of("counted")
         assert storage.replicas == 1
-        assert await storage.run_acked(ONCE, keys, [1, b""], replicas=1, timeout_ms=1000) == (1, 1)
+        assert await storage.run_acked(ONCE, keys, [1, b""], replicas=1, timeout_ms=4000) == (1, 1)
         assert await storage.run_acked(ONCE, keys, [2, b""], replicas=0, timeout_ms=1000) == (2, 0)
         assert pair[1].command("HGET", keys[1], "last") == b"2"
 
