@@ -65,7 +65,7 @@ class InnerLimits:
     worker_heartbeat_ms: int = field(
         500,
         ge=50,
-        description="Time between two heartbeats of a worker. It is at least 2 ms for each live worker, and at most a"
+        description="Time between two heartbeats of a worker. It is at least 6 ms for each live worker, and at most a"
         " third of worker_timeout_ms.",
     )
     metadata_refresh_ms: int = field(

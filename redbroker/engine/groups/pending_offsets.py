@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.engine.keys import GroupKeys, TransactionKeys
@@ -37,19 +37,12 @@ class PendingOffsets:
         """The key with the transactions of a group."""
         return GroupKeys(self._prefix, group).offset_transactions
 
-    async def end(self, group: str, producer_id: int, transactional_id: str, number: int, *, commits: bool) -> None:
-        """Commit the pending offsets of a transaction, or drop them. It may be repeated."""
-        args = (f"{producer_id:016x}", number, transactional_id, int(commits), "")
-        await self._groups.write(group, "end_offsets", self._keys(group), args)
-
-    def send_end(
-        self, group: str, producer_id: int, transactional_id: str, number: int, *, commits: bool, token: str
-    ) -> Awaitable[object]:
-        """The same behind the outcome of the transaction (see `Markers.send`). It is submitted before this returns."""
-        keys = (*self._keys(group), TransactionKeys(self._prefix, transactional_id).transaction)
-        args = (f"{producer_id:016x}", number, transactional_id, int(commits), token)
-        return self._groups.run(group, "end_offsets", keys, args)
-
-    def _keys(self, group: str) -> tuple[bytes, ...]:
+    async def end(
+        self, group: str, producer_id: int, transactional_id: str, number: int, *, commits: bool, token: str = ""
+    ) -> None:
+        """Commit the pending offsets of a transaction, or drop them. It may be repeated. `token`: `Markers.write`."""
         keys = GroupKeys(self._prefix, group)
-        return keys.offsets, keys.offset_transactions, keys.pending_offsets
+        outcome = (TransactionKeys(self._prefix, transactional_id).transaction,) if token else ()
+        names = (keys.offsets, keys.offset_transactions, keys.pending_offsets, *outcome)
+        args = (f"{producer_id:016x}", number, transactional_id, int(commits), token)
+        await self._groups.write(group, "end_offsets", names, args)

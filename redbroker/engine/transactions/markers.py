@@ -7,12 +7,11 @@ a partition that has it already, or a later transaction of the same producer, do
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable, Sequence
-from functools import lru_cache, partial
+from collections.abc import Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
-from redbroker.engine.log.log import Append, Log
+from redbroker.engine.log.log import Append, Appended, Log
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import portions
 from redbroker.wire.markers import marker_batch
@@ -31,8 +30,6 @@ DELETED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOP
 AT_ONCE = 500
 """How many markers are sent at the same time. With more, the heartbeats of this worker would come too late."""
 
-topic_id = lru_cache(maxsize=1_000)(UUID)
-
 
 class OpenTransaction(NamedTuple):
     """A transaction that is open in a partition or group."""
@@ -48,7 +45,7 @@ def open_transaction(producer_id: int, stored: bytes) -> OpenTransaction | None:
     return OpenTransaction(producer_id, int(number), name.decode()) if state == b"open" else None
 
 
-async def errors_of(works: Sequence[Awaitable[object]]) -> Sequence[object]:
+async def errors_of(works: Sequence[Coroutine[Any, Any, None]]) -> list[BaseException | None]:
     """Run them at the same time. A single one, as in most transactions, needs no task: its client waits for it."""
     if len(works) > 1:
         return await asyncio.gather(*works, return_exceptions=True)
@@ -57,12 +54,6 @@ async def errors_of(works: Sequence[Awaitable[object]]) -> Sequence[object]:
     except Exception as error:
         return [error]
     return []
-
-
-def first_failure(results: Iterable[object]) -> BaseException | None:
-    """The first of these results of markers that says that one is missing."""
-    errors = (each for each in results if isinstance(each, BaseException))
-    return next((each for each in errors if not (isinstance(each, KafkaError) and each.code in DELETED)), None)
 
 
 class Markers:
@@ -75,40 +66,26 @@ class Markers:
         self._log, self._pending_offsets, self._topics = log, pending_offsets, topics
         self._timeout_ms = settings.storage_timeout_ms
 
-    async def write(self, name: str, transaction: Transaction, now_ms: int) -> None:
-        """Write all markers of a transaction that is being ended. Raises the first error if some are missing."""
+    async def write(self, name: str, transaction: Transaction, now_ms: int, token: str = "") -> None:
+        """Write all markers of a transaction that is being ended. Raises the first error if some are missing.
+
+        With a `token`, its outcome is still on the way to the same server. Then each marker is written only if the call
+        of swap_transaction.lua with this token has stored it.
+        """
         marker = transaction.marker
         assert marker is not None
         partitions = await self._partitions(transaction)
         number, commits = transaction.number, transaction.commits
-        ends = [self.end(name, partitions, marker, number, commits=commits, now_ms=now_ms)]
+        ends = [self.end(name, partitions, marker, number, commits=commits, now_ms=now_ms, token=token)]
         ends += [
-            self._pending_offsets.end(group, marker.id, name, number, commits=commits) for group in transaction.groups
+            self._pending_offsets.end(group, marker.id, name, number, commits=commits, token=token)
+            for group in transaction.groups
         ]
-        if (error := first_failure(await errors_of(ends))) is not None:
-            if isinstance(error, KafkaError) and error.code is ErrorCode.CONCURRENT_TRANSACTIONS:
+        for error in await errors_of(ends):
+            if isinstance(error, KafkaError) and error.code is ErrorCode.CONCURRENT_TRANSACTIONS and not token:
                 await self._end_older(name, transaction, partitions, marker, now_ms)
-            raise error
-
-    def send(self, name: str, transaction: Transaction, now_ms: int, token: str) -> asyncio.Future[list[Any]] | None:
-        """Submit all markers of a transaction whose outcome is still on the way to the same server, without waiting.
-
-        Each is written only if the call of swap_transaction.lua with this token has stored the outcome. Returns their
-        results for `first_failure`, or None if it needs `write`.
-        """
-        marker, number, commits = transaction.marker, transaction.number, transaction.commits
-        assert marker is not None
-        partitions = self._known_partitions(transaction)
-        if len(partitions) < len(transaction.partitions):
-            return None
-        end_offsets = partial(self._pending_offsets.send_end, commits=commits, token=token)
-        try:
-            ends = [end_offsets(group, marker.id, name, number) for group in transaction.groups]
-        except KafkaError:  # Redis has lost the topics
-            return None
-        appends = marker_appends(name, partitions, marker, number, commits=commits, now_ms=now_ms, token=token)
-        results = self._log.submit(appends, acks=-1, timeout_ms=self._timeout_ms)
-        return asyncio.gather(*results, *ends, return_exceptions=True)
+            if error is not None:
+                raise error
 
     async def _end_older(
         self, name: str, transaction: Transaction, partitions: list[tuple[Topic, int]], marker: ProducerEpoch,
@@ -133,34 +110,25 @@ class Markers:
 
     async def end(
         self, name: str, partitions: list[tuple[Topic, int]], producer: ProducerEpoch, number: int, *,
-        commits: bool, now_ms: int,
+        commits: bool, now_ms: int, token: str = "",
     ) -> None:  # fmt: skip
         """End one transaction in some partitions. Raises the first error, after it has tried all."""
-        results: list[object] = []
-        for some in portions(partitions, AT_ONCE):
-            appends = marker_appends(name, some, producer, number, commits=commits, now_ms=now_ms)
-            results += [await each for each in self._log.submit(appends, acks=-1, timeout_ms=self._timeout_ms)]
-        if (error := first_failure(results)) is not None:
-            raise error
+        batch = marker_batch(*producer, commits=commits, now_ms=now_ms)
+        header = read_header(batch)
+        words = f"{'commit' if commits else 'abort'}{token and ':'}{token} {number} {name}".encode()
+        appends = [Append(topic, each, batch, header, words) for topic, each in partitions]
+        errors = []
+        for some in portions(appends, AT_ONCE):
+            results = self._log.submit(some, acks=-1, timeout_ms=self._timeout_ms)
+            errors += [each for each in [await each for each in results] if not isinstance(each, Appended)]
+        for error in errors:
+            if error.code not in DELETED:
+                raise error
 
     async def _partitions(self, transaction: Transaction) -> list[tuple[Topic, int]]:
         """The partitions of a transaction whose topics exist."""
-        if len(known := self._known_partitions(transaction)) == len(transaction.partitions):
-            return known
-        await self._topics.reload()  # a topic that this process does not know is new, or deleted
-        return self._known_partitions(transaction)
-
-    def _known_partitions(self, transaction: Transaction) -> list[tuple[Topic, int]]:
-        topics = {each: self._topics.by_id(topic_id(each)) for each in {each for each, _ in transaction.partitions}}
-        return [(topic, number) for each, number in transaction.partitions if (topic := topics[each]) is not None]
-
-
-def marker_appends(
-    name: str, partitions: Iterable[tuple[Topic, int]], producer: ProducerEpoch, number: int, *, commits: bool,
-    now_ms: int, token: str = "",
-) -> list[Append]:  # fmt: skip
-    """The marker of one transaction for each of these partitions. `token`: see `Markers.send`."""
-    batch = marker_batch(*producer, commits=commits, now_ms=now_ms)
-    header = read_header(batch)
-    words = f"{'commit' if commits else 'abort'}{token and ':'}{token} {number} {name}".encode()
-    return [Append(topic, each, batch, header, words) for topic, each in partitions]
+        ids = {topic_id: UUID(topic_id) for topic_id, _ in transaction.partitions}
+        if any(self._topics.by_id(each) is None for each in ids.values()):
+            await self._topics.reload()  # a topic that this process does not know is new, or deleted
+        found = [(self._topics.by_id(ids[topic_id]), number) for topic_id, number in transaction.partitions]
+        return [(topic, number) for topic, number in found if topic is not None]

@@ -11,8 +11,7 @@ consumer has seen it. Having read an outcome proves nothing: the copies may not 
 this master. Therefore each read for an event also writes, and waits for all copies. The cache only has what they had.
 
 If one server is the only copy, the outcome and the markers of a small transaction share one round trip. Redis then
-writes a marker only if the call before it has stored the outcome. EndTxn is answered with the first reply: all later
-requests are behind the markers.
+writes a marker only if the call before it has stored the outcome.
 
 A transaction begins only after all markers of the one before are stored. `Complete` needs no request of its own: the
 next event of the transactional id stores it, or `_store_completed` after a moment.
@@ -22,13 +21,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import logging
 import random
 import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import orjson
@@ -40,7 +37,6 @@ from redbroker.engine.cluster.list_copy import ListCopy
 from redbroker.engine.groups.errors import STORAGE_ERRORS
 from redbroker.engine.keys import MetaKeys, TransactionKeys
 from redbroker.engine.scripts import script
-from redbroker.engine.transactions.markers import Markers, first_failure
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import (
     ONGOING,
@@ -63,7 +59,8 @@ if TYPE_CHECKING:
     from redbroker.config import Settings
     from redbroker.engine.cluster.durability import Durability
     from redbroker.engine.cluster.topic import Topic
-    from redbroker.engine.storage import Address, Storage
+    from redbroker.engine.storage import Storage
+    from redbroker.engine.transactions.markers import Markers
 
 log = logging.getLogger(__name__)
 
@@ -113,8 +110,7 @@ class CachedTransaction:
     `version` is None if it is unknown what Redis has, and b"0" if it has nothing. `lock` is held during all calls that
     change these two.
     `transaction` can be ahead of Redis: it is complete, but only the next change will store that.
-    `finishing` writes the markers; it is no task if they were sent together with the outcome.
-    `shared`: another process has changed it since it was last complete.
+    `finishing` writes the markers. `shared`: another process has changed it since it was last complete.
     """
 
     __slots__ = ("finishing", "key", "lock", "name", "shared", "transaction", "version")
@@ -123,15 +119,9 @@ class CachedTransaction:
         self.name, self.key = name, key
         self.version: bytes | None = None
         self.transaction: Transaction | None = None
-        self.finishing: asyncio.Future[Any] | None = None
+        self.finishing: asyncio.Task[None] | None = None
         self.shared = False
         self.lock = asyncio.Lock()
-
-    def is_awaited(self, awaited_max: int | None) -> bool:
-        """Whether a response waits for the missing markers. `awaited_max`: see `Transactions.end`."""
-        if awaited_max is None or self.transaction is None:
-            return True
-        return isinstance(self.finishing, asyncio.Task) and len(self.transaction.partitions) <= awaited_max
 
 
 class Transactions:
@@ -151,13 +141,11 @@ class Transactions:
         )  # fmt: skip
         self._loop = asyncio.get_running_loop()
         self._cache: dict[str, CachedTransaction] = {}
-        self._clocks_ms: dict[Address, float] = {}  # by master: its time minus that of the event loop
+        self._clocks_ms: dict[str, float] = {}  # by master: its time minus that of the event loop
         self._completed: set[CachedTransaction] = set()  # ahead of Redis
         self._storing: asyncio.Task[None] | None = None
         self._finishing = Tasks()
         self._one_server = not (storage.cluster or storage.keeps_in_sync)
-        self._tokens = map("{:x}".format, itertools.count(secrets.randbits(63)))
-        self._closed = False
         self._listed: dict[str, int] = {}
         self._ids = ListCopy(storage, keys.transactional_ids, keys.changed_ids, keys.workers)
         self._listed_from: dict[str, bytes] | None = None
@@ -228,8 +216,7 @@ class Transactions:
         """Commit or abort the open transaction. Returns the producer for the next one.
 
         The outcome is certain then. All records are visible, too, unless writing the markers takes longer than
-        `ANSWER_S`, or the transaction has more than `awaited_max` partitions: then they are a moment later. With an
-        `awaited_max`, it is enough that later requests to Redis are behind the markers.
+        `ANSWER_S`, or the transaction has more than `awaited_max` partitions: then they are a moment later.
 
         If `bumps`, each transaction has its own epoch (KIP-890). Without it, `number` is the transaction that the
         client means. Raises INVALID_TXN_STATE, PRODUCER_FENCED, INVALID_PRODUCER_ID_MAPPING, CONCURRENT_TRANSACTIONS,
@@ -278,14 +265,11 @@ class Transactions:
 
     def now_ms(self, name: str) -> int:
         """The time of the Redis master that stores a transactional id. All times in a transaction are its times."""
-        return self._now_ms(self._key(name))
-
-    def _now_ms(self, key: bytes) -> int:
-        clock_ms = self._clocks_ms.get(self._storage.master_of(key))
+        clock_ms = self._clocks_ms.get(self.server(name))
         return int(time.time() * 1000 if clock_ms is None else clock_ms + self._loop.time() * 1000)
 
     def _set_clock(self, key: bytes, server_ms: int) -> None:
-        self._clocks_ms[self._storage.master_of(key)] = server_ms - self._loop.time() * 1000
+        self._clocks_ms[str(self._storage.master_of(key))] = server_ms - self._loop.time() * 1000
 
     async def names(self) -> list[str]:
         """All transactional ids."""
@@ -323,10 +307,11 @@ class Transactions:
             if response is LOST_RACE:
                 await asyncio.sleep(random.uniform(0, BACKOFF_S * min(attempt, 10)))
             elif response is not UNFINISHED:
-                if markers is not None and cached.is_awaited(awaited_max):
+                ending = cached.transaction
+                if markers is not None and (
+                    awaited_max is None or ending is None or len(ending.partitions) <= awaited_max
+                ):
                     await asyncio.wait([markers], timeout=ANSWER_S)
-                    if cached.finishing not in (None, markers):  # some of them are written again
-                        await asyncio.wait([cached.finishing], timeout=ANSWER_S)
                 return response
             elif markers is not None and not (await asyncio.wait([markers], timeout=finish_s))[0]:
                 raise KafkaError(
@@ -341,12 +326,12 @@ class Transactions:
         """Apply an event once. Returns `LOST_RACE` if another process has changed the transaction."""
         try:
             fresh = cached.version is None and await self._load(cached)
-            now_ms = self._now_ms(cached.key)
+            now_ms = self.now_ms(cached.name)
             before, (after, response) = cached.transaction, step(cached.transaction, event, now_ms)
             if after is before and not fresh and await self._load(cached):  # another process has changed it
                 before, (after, response) = cached.transaction, step(cached.transaction, event, now_ms)
             if after is not before:
-                marks = isinstance(event, End) and cached.finishing is None and self._marks_at_once(after, awaited_max)
+                marks = isinstance(event, End) and self._marks_at_once(after, awaited_max)
                 if not await self._store(cached, after, marks=marks):
                     return LOST_RACE
                 if before is not None and before.state == ONGOING and after is not None and after.ending:
@@ -389,24 +374,26 @@ class Transactions:
         assert cached.version is not None and transaction is not None
         if expiration_ms is None:
             expiration_ms = 0 if transaction.is_open else self._settings.transactional_id_expiration_ms
-        keys, token, sent = (cached.key,), next(self._tokens), None
+        keys, token, marked = (cached.key,), secrets.token_hex(6), False
         words = (cached.version, token, orjson.dumps(transaction.to_json()), expiration_ms)
         cached.version = None  # unknown if this fails or is cancelled
         self._completed.discard(cached)
         if marks:
             swap = self._storage.run(script("swap_transaction"), keys, words)
             self._storage.flush(0)  # Redis stores the outcome while this process prepares the markers
-            sent = self._markers.send(cached.name, transaction, self._now_ms(cached.key), token)
-            reply = await swap
+            try:
+                marked = await self._mark(cached, transaction, token)
+                reply = await swap
+            finally:
+                swap.cancel()  # if the request is cancelled
         else:
             reply = await self._durability.write(self._storage, "swap_transaction", keys, words, required=True)
         swapped, version, now_ms = reply
         self._set_clock(cached.key, now_ms)
         if swapped:
             cached.version, cached.transaction = bytes(version), transaction
-            if sent is not None:
-                cached.finishing = sent
-                sent.add_done_callback(partial(self._sent_ended, cached, transaction))
+            if marked:
+                self._complete(cached, transaction)
         return bool(swapped)
 
     # --- markers -------------------------------------------------------------------------------------------------
@@ -423,21 +410,19 @@ class Transactions:
             and self._durability.copies(None, 0) == 1
         )
 
-    def _sent_ended(self, cached: CachedTransaction, ending: Transaction, sent: asyncio.Future[list[Any]]) -> None:
-        """The markers that were sent behind their outcome have results. If some are missing, write them again."""
-        cached.finishing = None
-        if self._closed:
-            return
-        if (error := first_failure(sent.result())) is not None:
+    async def _mark(self, cached: CachedTransaction, ending: Transaction, token: str) -> bool:
+        """Send the markers behind their outcome. False if some are missing: then `_finish` writes them."""
+        try:
+            await self._markers.write(cached.name, ending, self.now_ms(cached.name), token)
+        except KafkaError as error:
             log.debug("Markers of transaction %r were not stored with its outcome: %s", cached.name, error)
-            if isinstance(error, KafkaError) and error.code is ErrorCode.UNKNOWN_SERVER_ERROR:
-                self._one_server = False  # CROSSSLOT: the address is a proxy for several servers
-        elif cached.transaction is ending:
-            self._complete(cached, ending)
-        self._finish(cached)
+            if error.code is ErrorCode.UNKNOWN_SERVER_ERROR:  # CROSSSLOT: the address is a proxy for several servers
+                self._one_server = False
+            return False
+        return True
 
-    def _finish(self, cached: CachedTransaction) -> asyncio.Future[Any] | None:
-        """If the transaction is being ended, return what writes its markers."""
+    def _finish(self, cached: CachedTransaction) -> asyncio.Task[None] | None:
+        """If the transaction is being ended, return the task that writes its markers."""
         ending = cached.transaction
         if cached.version is None or ending is None or not ending.ending:
             return None
@@ -454,7 +439,7 @@ class Transactions:
         try:
             for _ in range(MARKER_ATTEMPTS):
                 try:
-                    await self._markers.write(cached.name, ending, self._now_ms(cached.key))
+                    await self._markers.write(cached.name, ending, self.now_ms(cached.name))
                     break
                 except KafkaError as error:
                     log.info("Markers of transaction %r are missing, and are written again: %s", cached.name, error)
@@ -559,7 +544,6 @@ class Transactions:
 
     async def close(self) -> None:
         """Stop writing markers. Another process writes the missing ones."""
-        self._closed = True
         await stop(*self._finishing, self._storing)
         with contextlib.suppress(TimeoutError):
             async with timeout(CLOSE_S):  # if this is not stored, another process ends them again

@@ -85,7 +85,6 @@ async def test_a_commit_of_many_partitions_does_not_wait_for_the_markers_but_con
         await write(*arguments)
 
     monkeypatch.setattr(markers, "write", write_later)
-    monkeypatch.setattr(markers, "send", lambda *_: None)  # as with replicas
     await worker.topic()
     writer = Writer(worker, versions)
     await writer.begin()

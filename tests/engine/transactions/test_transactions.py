@@ -311,16 +311,12 @@ async def test_looking_at_transactions_replaces_none_in_the_cache(monkeypatch: p
 
 
 class Scripts:
-    """Notes the scripts of an engine that end transactions. Those in `lost` fail, and those in `held` never end.
-
-    Those in `unanswered` run, but never end.
-    """
+    """Notes the scripts of an engine that end transactions. Those in `lost` fail, and those in `held` never end."""
 
     def __init__(self, engine: Engine) -> None:
         self.sent: list[str] = []
         self.lost: set[str] = set()
         self.held: set[str] = set()
-        self.unanswered: set[str] = set()
         self.holds = asyncio.Event()
         storage: Any = engine.storage
         storage.run, storage.run_acked = self._wrapped(storage.run), self._wrapped(storage.run_acked)
@@ -329,9 +325,7 @@ class Scripts:
         def noted(script: Any, *words: Any, **options: Any) -> Any:
             if script.name in ("swap_transaction", "append", "end_offsets"):
                 self.sent.append(script.name)
-            if script.name in self.unanswered:
-                run(script, *words, **options)
-            elif script.name not in self.lost | self.held:
+            if script.name not in self.lost | self.held:
                 return run(script, *words, **options)
             reply = asyncio.get_running_loop().create_future()
             if script.name in self.lost:
@@ -376,35 +370,17 @@ async def test_all_is_sent_before_redis_replies_and_visible_at_each_worker_with_
         assert await seen(other) == await seen(engine) == ([b"tea"], 7)
 
 
-async def test_a_kafka_client_does_not_wait_for_the_replies_to_markers_because_later_reads_are_behind_them(
-    written: TransactionalProducer, topic: Topic, engine: Engine, monkeypatch: pytest.MonkeyPatch
+async def test_a_kafka_client_gets_no_response_before_the_markers_are_stored(
+    written: TransactionalProducer, engine: Engine
 ) -> None:
-    monkeypatch.setattr(transactions, "ANSWER_S", 60.0)
+    """That they are sent is not enough: they can be lost with their worker, or Redis can ask for their script."""
     scripts = Scripts(engine)
-    scripts.unanswered = {"append", "end_offsets"}
-    async with asyncio.timeout(30):
-        await engine.transactions.end("shop", written.producer, commit=True, awaited_max=10)
-    assert sorted(scripts.sent) == ["append", "end_offsets", "swap_transaction"]
-    assert await asyncio.gather(seen(engine), visible(engine, topic)) == [([b"tea"], 7), [b"tea"]]
-
-
-@pytest.mark.parametrize("lost", ["append", "end_offsets"])
-@pytest.mark.parametrize("awaited_max", [10, None], ids=["a Kafka client", "the SDK"])
-async def test_a_marker_that_is_lost_behind_its_outcome_is_written_again_without_a_request(
-    written: TransactionalProducer, engine: Engine, monkeypatch: pytest.MonkeyPatch, lost: str, awaited_max: int | None
-) -> None:
-    monkeypatch.setattr(transactions, "ANSWER_S", 60.0)
-    scripts = Scripts(engine)
-    scripts.lost = {lost}
-    end = engine.transactions.end("shop", written.producer, commit=True, awaited_max=awaited_max)
-    ending = asyncio.create_task(end)
+    scripts.held = {"end_offsets"}
+    ending = asyncio.create_task(engine.transactions.end("shop", written.producer, commit=True, awaited_max=10))
     await scripts.holds.wait()
-    scripts.lost = set()
-    await ending
-    async with asyncio.timeout(30):
-        while awaited_max is not None and await seen(engine) != ([b"tea"], 7):
-            pass
-    assert await seen(engine) == ([b"tea"], 7)
+    assert (await written.state()).state == PREPARE_COMMIT
+    assert not (await asyncio.wait([ending], timeout=2 * transactions.ANSWER_S))[0]
+    ending.cancel()
 
 
 async def test_markers_do_nothing_if_their_outcome_does_not_arrive(
@@ -413,8 +389,8 @@ async def test_markers_do_nothing_if_their_outcome_does_not_arrive(
     scripts = Scripts(engine)
     scripts.lost = {"swap_transaction"}
     assert await error_of(written.end()) is ErrorCode.COORDINATOR_NOT_AVAILABLE
-    assert (await written.state()).state == ONGOING
     assert {"append", "end_offsets"} < set(scripts.sent)
+    assert (await written.state()).state == ONGOING
     assert await seen(engine) == ([], None)
     async with engine_on(valkey) as written.engine:
         await written.end(commit=False)

@@ -141,7 +141,7 @@ def first_marker_only(engine: Engine, *, completes: bool) -> None:
         if not completes:
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT)
 
-    markers._partitions, markers.write, markers.send = first, written, lambda *_: None
+    markers._partitions, markers.write = first, written
 
 
 async def killed_between_markers(path: Path, *, completes: bool) -> Verdict:
