@@ -31,7 +31,7 @@ from redbroker.engine.keys import MetaKeys
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.folded_log import FoldedLog
 from redbroker.metrics import Text, labelled
-from redbroker.security.quota_rates import Allowance, fair_part
+from redbroker.security.quota_rates import PAUSE_S_MAX, Allowance, fair_part
 from redbroker.security.quotas import (
     CLIENT_ID_MAX,
     CLIENT_KEYS,
@@ -60,9 +60,8 @@ EXCHANGE_S = 0.25
 BURST_S = {MUTATIONS: 11.0, CONNECTIONS: 11.0}
 """After a break, clients may use the quota of this time at once: as in Kafka for these two, else `USUAL_BURST_S`."""
 USUAL_BURST_S = 1.0
-PAUSE_S_MAX = {REQUEST_TIME: 1.0}
-"""The longest pause: as in Kafka for request time, so that groups keep their members, else `USUAL_PAUSE_S_MAX`."""
-USUAL_PAUSE_S_MAX = 30.0
+SHORTER_PAUSE_S_MAX = {REQUEST_TIME: 1.0}
+"""The longest pause for request time is Kafka's, so that groups keep their members."""
 PAUSE_S_MIN = 0.05
 """Clients need not pause for less, because some log each pause. What they have used more is part of the next pause."""
 BALANCES_MAX = 10_000
@@ -125,7 +124,7 @@ class Quotas:
         if ctx.login is not None and not ctx.login.complete:
             return await handler(request, ctx)  # a part of a login
         balance = self._balance_of(PRODUCER_BYTES, ctx) if produces else None
-        if balance is not None and balance.pause_s(monotonic()) > USUAL_PAUSE_S_MAX:
+        if balance is not None and balance.pause_s(monotonic()) > PAUSE_S_MAX:
             self.exceeded(PRODUCER_BYTES, ctx)
             raise overdrawn()
         timed = Timed(handler(request, ctx)) if REQUEST_TIME in self._table.keys else None
@@ -278,7 +277,7 @@ class Quotas:
         """Set the throttle time of the response. Return False if the client need not pause."""
         if pause_s < PAUSE_S_MIN:
             return False
-        pause_ms = math.ceil(min(pause_s, PAUSE_S_MAX.get(key, USUAL_PAUSE_S_MAX)) * 1_000)
+        pause_ms = math.ceil(min(pause_s, SHORTER_PAUSE_S_MAX.get(key, PAUSE_S_MAX)) * 1_000)
         if pause_ms > ctx.throttle_ms:
             self.paused_s[key] = self.paused_s.get(key, 0.0) + (pause_ms - ctx.throttle_ms) / 1_000
             ctx.throttle_ms = pause_ms
@@ -327,6 +326,6 @@ def overdrawn() -> KafkaError:
     """
     return KafkaError(
         ErrorCode.KAFKA_STORAGE_ERROR,
-        f"The clients that share the quota {PRODUCER_BYTES} have exceeded it by more than {USUAL_PAUSE_S_MAX:.0f}"
+        f"The clients that share the quota {PRODUCER_BYTES} have exceeded it by more than {PAUSE_S_MAX:.0f}"
         " seconds. Retry later, or increase the quota.",
     )

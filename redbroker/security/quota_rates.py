@@ -20,6 +20,10 @@ UNUSED_SHARE = 0.1
 """A worker without demand keeps this share of an even part, so that new clients can begin at once."""
 RETURN_S = 0.2
 """After its pause, a client sends the next request within this time. Otherwise, it does not need the quota here."""
+FIRST_PAUSE_S = 1.25
+"""Within this time, a worker has exchanged its demand. Only then does it know how long its clients must pause."""
+PAUSE_S_MAX = 30.0
+"""No client is told to pause for longer."""
 
 
 class Allowance:
@@ -29,14 +33,18 @@ class Allowance:
     count on an even part, because the next exchange provides it.
     """
 
-    __slots__ = ("_balance", "_exchanged_s", "_updated_s", "_used", "_waits_until_s", "burst_s", "even", "part", "rate")
+    __slots__ = (
+        "_balance", "_exchanged_s", "_updated_s", "_used", "_waited", "_waits_until_s", "burst_s", "even", "part",
+        "rate",
+    )  # fmt: skip
 
     def __init__(self, rate: float, part: float, workers: int, burst_s: float, now_s: float) -> None:
         self.rate, self.part, self.even, self.burst_s = rate, part, rate / workers, burst_s
         self._balance = part * burst_s
         self._used = 0.0
         self._updated_s = self._exchanged_s = now_s
-        self._waits_until_s = -math.inf
+        self._waits_until_s = -math.inf  # a client keeps its pause, also if the part grows meanwhile
+        self._waited = False  # at the last exchange
 
     def use(self, amount: float, now_s: float) -> float:
         """Subtract an amount. Return for how many seconds the client must then pause, or 0."""
@@ -52,8 +60,9 @@ class Allowance:
 
     def demand(self, now_s: float) -> float:
         """Return the use per second since the last call, or infinity if clients have to pause."""
-        waited = self._waits_until_s > now_s - RETURN_S
-        demand = math.inf if waited else self._used / max(now_s - self._exchanged_s, 0.001)
+        self._update(now_s)
+        self._waited = self._balance < 0 or self._waits_until_s > now_s - RETURN_S
+        demand = math.inf if self._waited else self._used / max(now_s - self._exchanged_s, 0.001)
         self._used, self._exchanged_s = 0.0, now_s
         return demand
 
@@ -61,8 +70,6 @@ class Allowance:
         """Use another part of the quota from now on."""
         self._update(now_s)
         self.part, self.even = part, self.rate / workers
-        if self._waits_until_s > now_s:
-            self._waits_until_s = now_s + self.pause_s(now_s)
 
     def idle(self, now_s: float) -> bool:
         """Return True if it was not used since the last exchange, and a new one would allow the same."""
@@ -71,7 +78,9 @@ class Allowance:
 
     def _wait_s(self, now_s: float) -> float:
         pause_s = -self._balance / max(self.part, self.even)
-        self._waits_until_s = now_s + pause_s
+        if not self._waited:
+            pause_s = min(pause_s, max(-self._balance / self.rate, FIRST_PAUSE_S))
+        self._waits_until_s = max(self._waits_until_s, now_s + min(pause_s, PAUSE_S_MAX))
         return pause_s
 
     def _update(self, now_s: float) -> None:

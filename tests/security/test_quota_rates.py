@@ -78,6 +78,17 @@ def test_busy_clients_use_their_quota(connections: list[int], batch: float) -> N
     assert simulation.share(WARM_UP_S, WARM_UP_S + 20) == pytest.approx(1, abs=0.05)
 
 
+@pytest.mark.parametrize(("workers", "busy"), [(10, 1), (100, 1), (100, 5), (300, 1)])
+@pytest.mark.parametrize("batch", [16_000.0, 1_000_000.0])
+def test_few_clients_get_their_quota_among_many_workers(workers: int, busy: int, batch: float) -> None:
+    """One batch is more than an even part. The worker must keep its demand while the client pauses."""
+    connections = [1] * busy + [0] * (workers - busy)
+    simulation = Simulation(lambda now_s: connections, batch)
+    simulation.run(WARM_UP_S + 40)
+    assert simulation.share(WARM_UP_S, WARM_UP_S + 40) == pytest.approx(1, abs=0.1)
+    assert simulation.sent[busy][0] < 2, "the first pause is short"
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_the_quota_moves_with_the_load(seed: int) -> None:
     def moving(now_s: float) -> list[int]:
