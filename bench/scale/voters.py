@@ -93,7 +93,7 @@ def failover_s(quorum: Quorum, shard: int, fail: Callable[[Server], None]) -> fl
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m bench.scale.voters", description=__doc__)
-    parser.add_argument("shards", type=int, nargs="*", default=[1, 10, 100], help="three servers each; default: 1 10 100")
+    parser.add_argument("shards", type=int, nargs="*", default=[1, 10, 100], help="3 servers each; default: 1 10 100")
     parser.add_argument("--workers", type=int, default=1_000, help="default: 1000")
     parser.add_argument("--redis-cluster", action="store_true", help="the servers are a Redis Cluster: up to 80 shards")
     arguments = parser.parse_args()
