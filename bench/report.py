@@ -60,7 +60,7 @@ def print_table(run: dict[str, Any], console: Console) -> None:
             )
     if table.row_count:
         console.print(table)
-        console.print(f"{MARKS[False]}: below its target. Targets are aims, and do not fail a run.")
+        console.print(f"{MARKS[False]}: its target is missed. Targets are aims, and do not fail a run.")
     if growth := growth_rows(run["measures"]):
         console.print(Markdown(growth_table(growth)))
     if run["others_cpu_share"] > QUIET:

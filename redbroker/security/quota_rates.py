@@ -23,7 +23,7 @@ RETURN_S = 0.2
 FIRST_PAUSE_S = 1.25
 """Within this time, a worker has exchanged its demand. Only then does it know how long its clients must pause."""
 PAUSE_S_MAX = 30.0
-"""No client is told to pause for longer."""
+"""The longest pause in a response."""
 
 
 class Allowance:
