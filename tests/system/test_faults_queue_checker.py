@@ -88,6 +88,10 @@ CASES: dict[str, tuple[str, Ops]] = {
         "revived-job",
         in_order(handled("ann", 1), fault("kill-master", 2, 5), handled("ben", 4, attempts=2), final()),
     ),
+    "a member accepts a job that another one still has": (
+        "revived-job",
+        in_order(acquired("ann", 1), acquired("ben", 10, attempts=2), said("accept", "ann", 11), final()),
+    ),
     "it comes back to the same member": ("revived-job", in_order(handled("ann", 1), handled("ann", 2), final())),
     "a job is in flight at the end": ("stuck-job", in_order(handled("ann", 1), final(in_flight=1, first=0))),
     "the group has not read everything": ("stuck-job", in_order(handled("ann", 1), final(next=0))),
@@ -176,6 +180,9 @@ GOOD: dict[str, Ops] = {
     "a worker confirms a late acceptance of a dead letter": in_order(
         *(acquired("cai", 4 * attempts, attempts=attempts) for attempts in range(1, ATTEMPTS + 1)),
         said("accept", "cai", 90, attempts=ATTEMPTS), final(), letter(ATTEMPTS),
+    ),
+    "a late acceptance of a job that another member has finished, and retention has deleted": in_order(
+        acquired("ann", 1), handled("ben", 10, attempts=2), said("accept", "ann", 12), final(),
     ),
     "a finished job is deleted": in_order(delayed(0, 1, 2), handled("ann", 3), [
         op("end", "ok", "final", 99.0, start=1, end=1, complete=True),

@@ -123,6 +123,17 @@ async def test_records_that_retention_deletes_are_skipped(engine: Engine, topic:
     assert await ann.next() == [5, 6, 7, 8, 9]
 
 
+async def test_a_late_acknowledgement_fails_until_retention_deletes_the_record(engine: Engine, topic: Topic) -> None:
+    ann = Member(engine, topic)
+    await put(engine, topic, 0)
+    assert await ann.read() == [0]
+    await ann.say("accept", 0, 0)
+    share, limits = engine.shares.of(topic, 0, GROUP), ShareLimits.of(engine.settings)
+    assert await share.acknowledge("ben", limits, [Acknowledgement("accept", 0, 0)]) == [0]
+    await engine.log.trim([(topic, 0, 1)])
+    assert await share.acknowledge("ben", limits, [Acknowledgement("accept", 0, 0)]) == []
+
+
 @pytest.mark.parametrize(("reset", "expected"), [("latest", []), ("earliest", [0, 1]), ("by_duration:PT1H", [1])])
 async def test_where_a_new_group_begins(engine: Engine, topic: Topic, reset: str, expected: list[int]) -> None:
     for number, time_ms in enumerate((1000, 4_000_000_000_000)):

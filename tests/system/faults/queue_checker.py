@@ -175,8 +175,11 @@ class QueueChecker:
                 if kind != "renew":
                     delivery.ended = min(delivery.ended, op["at"])
                 continue
-            if op["type"] == "ok" and not self._direct.get(by, True) and op["at"] >= delivery.lock_end:
-                continue  # as Kafka, a worker also confirms it if others have finished the job meanwhile
+            # If others have finished the job meanwhile, a worker confirms it, as Kafka does. So does the engine once
+            # retention has deleted the job.
+            passed_on = any(each.attempts > attempts and each.ended < op["at"] for each in job.deliveries)
+            if op["type"] == "ok" and op["at"] >= delivery.lock_end and (passed_on or not self._direct.get(by, True)):
+                continue
             delivery.held |= op["type"] == "ok"
             if op["type"] == "ok" and kind == "renew":
                 delivery.lock_end = delivery.asked + LOCK_S
