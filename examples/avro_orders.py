@@ -1,6 +1,6 @@
 """A service that reads orders and sends invoices, both in Avro. Services in other languages can share these topics.
 
-It needs `pip install 'redbroker[schemas]'`, Redis or Valkey at localhost:6379, and a schema registry:
+It needs `pip install ".[schemas]"` in your clone, Redis or Valkey at localhost:6379, and a schema registry:
 
 REDBROKER_SCHEMA_REGISTRY_URL=http://localhost:8081 python -m examples.avro_orders
 """

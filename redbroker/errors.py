@@ -271,6 +271,12 @@ def known_later(subject: str, code: ErrorCode = ErrorCode.UNSUPPORTED_VERSION) -
     return KafkaError(code, f"{subject}, which only a later version of RedBroker knows. fix: update this process")
 
 
+def install_fix(extra: str = "") -> str:
+    """How to install RedBroker, or an extra of it. In a package index, its name can belong to another project."""
+    target = f'".[{extra}]"' if extra else "."
+    return f"run `pip install {target}` in your clone of RedBroker"
+
+
 def did_you_mean(name: str, known: Iterable[str], otherwise: str = ".", *, prefix: str = "") -> str:
     """The end of an error for an unknown name: `; did you mean …?`, or `otherwise` if no known name is similar."""
     import difflib  # slow to import, and needed only for errors

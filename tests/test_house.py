@@ -116,6 +116,53 @@ def tracked_texts() -> list[Path]:
     )
 
 
+FROM_AN_INDEX = re.compile(
+    r"""
+    \b(?: (?:pip[\d.]*|pipx|uv|poetry|pdm|pipenv|conda|mamba) (?:\ -\S+|\ tool)* \ (?:install|add|download|wheel|inject)
+        | pipx\ run | uvx | uv\ tool\ run | run\ --with )
+    (?:\ (?:-\S+|[\w.\[\]=<>~-]*[\w\]]))*? (?<!-package) \ redbroker(?![\w/-]|\.\w)
+    | (?<!extra\ )(?<!installing\ ) \bredbroker(?:\[|\ ?[=<>~]=\ ?\d)  # a requirement
+    """,
+    re.VERBOSE | re.IGNORECASE,
+)
+
+
+def from_an_index(text: str) -> list[str]:
+    """Finds commands also in quotes, in lists of arguments, and over several lines of a text or comment."""
+    text = re.sub(r"\n\s*(?=redbroker [a-z])", ";", text)  # the next command
+    return FROM_AN_INDEX.findall(re.sub(r"""(?:\bf(?=["'])|[\s"',+\\]|(?<=\n)\#)+""", " ", text))
+
+
+def test_nothing_installs_redbroker_from_an_index() -> None:
+    """RedBroker is in no index, so this name can install another project. Write `pip install ".[tier]"`."""
+    scripts = [*(ROOT / ".ci").iterdir(), *(ROOT / "deploy").iterdir(), ROOT / "workers" / "Dockerfile"]
+    paths = {path for path in [*tracked_texts(), *scripts] if path.is_file()} - {Path(__file__)}
+    assert not {ids(path): found for path in paths if (found := from_an_index(path.read_text()))}
+
+
+def test_the_rule_finds_each_way_to_install_from_an_index() -> None:
+    wrong = [
+        "pip install redbroker",
+        "Run `pip3 install -U\n   'RedBroker'`.",
+        "python -m pip --quiet install fastapi \\\n  redbroker",
+        '[python, "-m", "pip", "install", "redbroker"]',
+        '"fix: pip install "\n    f"redbroker{extra}"',
+        "uv add redbroker",
+        "uv tool install redbroker",
+        "uvx redbroker dev",
+        "uv run --with redbroker app.py",
+        'dependencies = ["redbroker[tier]"]',
+        "redbroker>=0.7",
+    ]
+    assert not [text for text in wrong if not from_an_index(text)]
+    assert not from_an_index('pip install ".[tier]"\nredbroker dev\npip install ./redbroker')
+
+
+@for_each([path for path in MODULES if ROOT / "redbroker" in path.parents and path != ROOT / "redbroker" / "errors.py"])
+def test_messages_take_the_command_that_installs_from_one_place(path: Path) -> None:
+    assert not re.search(r"\bpip[\d.x]*\b", path.read_text()), "use errors.install_fix"
+
+
 def test_comments_contain_no_open_tasks() -> None:
     later = re.compile("#.*\\b(TO" + "DO|FIX" + "ME|XX" + "X|HA" + "CK)\\b")
     assert not [ids(path) for path in MODULES if later.search(path.read_text())]

@@ -16,6 +16,7 @@ from concurrent.futures import Future
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote
 
+from redbroker.errors import install_fix
 from redbroker.timeouts import timeout
 
 __all__ = ["Registry", "RejectedError", "UnavailableError", "Written", "library", "mock_client"]
@@ -53,7 +54,7 @@ def library(name: str) -> Any:
     try:
         return importlib.import_module(name)
     except ImportError as error:
-        raise ImportError(f"Schemas need further packages ({error}). Fix: pip install 'redbroker[schemas]'") from error
+        raise ImportError(f"Schemas need further packages ({error}). Fix: {install_fix('schemas')}") from error
 
 
 def mock_client(url: str | None = None) -> Any:

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
 from redbroker.engine.storage import StorageError
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.errors import ErrorCode, KafkaError, install_fix
 from redbroker.timeouts import timeout
 from redbroker.types import portions
 
@@ -89,7 +89,7 @@ class Bucket:
                 f"tier_url={url} is no bucket. fix: use s3://BUCKET/FOLDER, gs://…, az://… or file:///FOLDER"
             )
         if importlib.util.find_spec("obstore") is None:
-            raise _wrong_url("tier_url needs the package obstore. fix: pip install obstore")
+            raise _wrong_url(f"tier_url needs the package obstore. fix: {install_fix('tier')}")
 
     async def check(self) -> bool:
         """Write, read, list and delete a small object. Return whether the bucket keeps old versions of objects.

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, NamedTuple, TypeVar
 
-from redbroker.errors import ErrorCode, KafkaError, UsageError, raised
+from redbroker.errors import ErrorCode, KafkaError, UsageError, install_fix, raised
 from redbroker.types import TopicPartition, portions, record_name
 from redbroker.wire.record_set import Record
 
@@ -50,7 +50,7 @@ class Source:
         try:
             import confluent_kafka.admin
         except ImportError:
-            raise UsageError("a mirror needs the package confluent-kafka. fix: pip install confluent-kafka") from None
+            raise UsageError(f"a mirror needs the package confluent-kafka. fix: {install_fix('mirror')}") from None
         self.servers = servers
         self._kafka: Any = confluent_kafka
         self._error = ""  # the latest one that librdkafka has reported

@@ -415,7 +415,7 @@ for each in (Avro, Protobuf, JsonSchema):
 
 def test_only_schemas_need_the_extra_and_name_it() -> None:
     done = subprocess.run([sys.executable, "-c", WITHOUT_THE_EXTRA], capture_output=True, text=True, check=False)
-    assert done.stdout.count("Fix: pip install 'redbroker[schemas]'") == 3, done.stderr
+    assert done.stdout.count('Fix: run `pip install ".[schemas]"` in your clone') == 3, done.stderr
 
 
 async def test_a_job_in_its_own_process_sends(valkey: Server) -> None:

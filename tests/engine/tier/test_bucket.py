@@ -217,7 +217,7 @@ def test_a_wrong_url_is_refused_without_showing_credentials(url: str, sentence: 
 
 def test_a_missing_package_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module.importlib.util, "find_spec", lambda _: None)
-    with pytest.raises(StorageError, match="fix: pip install obstore"):
+    with pytest.raises(StorageError, match=r'obstore. fix: run `pip install "\.\[tier\]"` in your clone'):
         Bucket("s3://records")
 
 
