@@ -7,6 +7,7 @@ import contextlib
 import ctypes
 import faulthandler
 import itertools
+import mmap
 import os
 import resource
 import signal
@@ -146,10 +147,11 @@ async def test_the_event_loop_continues_during_large_values() -> None:
 
 
 async def test_a_child_that_has_grown_is_replaced_after_its_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    kept: list[bytes] = []
+    kept: list[mmap.mmap] = []
 
     def leak(_: Any, size: int) -> int:
-        kept.append(b"x" * size)
+        kept.append(mmap.mmap(-1, size))  # new pages: malloc would use those that earlier tests have freed
+        kept[-1][:: mmap.PAGESIZE] = b"x" * (size // mmap.PAGESIZE)
         return os.getpid()
 
     monkeypatch.setattr(child_loop, "GROWTH_BYTES", 1)
