@@ -19,7 +19,10 @@ from xdist.scheduler import LoadFileScheduling
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.quorum import Quorum, a_quorum
 from tests.support.s3 import S3Server
-from tests.support.servers import Server, redis_binary
+from tests.support.servers import Server
+from tests.support.tools import need
+
+pytest_plugins = ["pytester"]
 
 TOGETHER = ("tests/console/", "tests/engine/tier/")  # Chromium, and the S3 server
 SHORT = ("tests/broker/api/", "tests/machines/", "tests/security/", "tests/wire/")
@@ -116,10 +119,7 @@ def valkey(valkey_server: Server) -> Server:
 @pytest.fixture(scope="session")
 def redis7_server() -> Iterator[Server]:
     """The session's Redis 7.0; tests take `redis7`."""
-    binary = redis_binary()
-    if binary is None:
-        pytest.skip("no redis-server on this machine")
-    with Server(binary=binary) as server:
+    with Server(binary=need("redis-server")) as server:
         yield server
 
 

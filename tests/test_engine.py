@@ -20,8 +20,9 @@ from redbroker.engine.startup import wait_for_storage
 from redbroker.engine.storage import StorageError
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import Record, build_batch
+from tests.engine.redis.replicated import BINARIES
 from tests.support.engines import records_in
-from tests.support.servers import Server, redis_binary, valkey_binary
+from tests.support.servers import Server
 from tests.support.storages import on_masters
 from tests.support.waiting import until
 
@@ -59,7 +60,6 @@ async def test_a_new_topic_has_partitions_and_a_deleted_one_has_none(valkey):
         assert isinstance(gone, KafkaError)
 
 
-@pytest.mark.skipif(redis_binary() is None, reason="no redis-server on this machine")
 async def test_redis_7_runs_every_script_of_topics_and_workers(redis7):
     async with Engine.open(Settings(storage_url=redis7.unix_url)) as engine:
         await engine.workers.register("h", 1)
@@ -133,11 +133,8 @@ async def test_an_embedded_engine_survives_the_death_of_its_server(tmp_path):
         assert engine.topics.get("after") == topic
 
 
-@pytest.mark.parametrize("binary", [valkey_binary(), redis_binary()], ids=["valkey", "redis 7"])
+@pytest.mark.parametrize("binary", BINARIES, ids=["valkey", "redis 7"])
 async def test_a_full_server_can_be_opened_read_and_trimmed(binary):
-    if binary is None:
-        pytest.skip("no redis-server on this machine")
-
     async def put(size):
         batch = build_batch([Record(0, int(time.time() * 1000), b"k", bytes(size))])
         return (await engine.log.append([Append.of(topic, 0, batch)], acks=1, timeout_ms=1000))[0]

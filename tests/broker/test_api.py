@@ -13,6 +13,7 @@ from redbroker.broker.api.__main__ import table
 from redbroker.errors import ErrorCode, KafkaError
 from tests.support.kafka_jars import jars, tool
 from tests.support.requests import VALUES, error_codes, filled
+from tests.support.tools import fetched
 from tests.support.worker import DirectWorker
 
 load()
@@ -86,9 +87,7 @@ def test_every_api_and_version_of_kafka_is_in_exactly_one_table() -> None:
 @pytest.mark.matrix
 @pytest.mark.timeout(600)
 def test_the_list_of_apis_is_that_of_kafka(tmp_path: Path) -> None:
-    folder = jars()
-    if isinstance(folder, str):
-        pytest.skip(folder)
+    folder = fetched(jars(), "Java and Maven")
     (source := tmp_path / "Apis.java").write_text("""class Apis { public static void main(String[] words) {
         for (var key : org.apache.kafka.common.protocol.ApiKeys.values()) System.out.println(key.id + " " + key.name
             + (key.hasValidVersion() ? " " + key.oldestVersion() + " " + key.latestVersion(false) : ""));

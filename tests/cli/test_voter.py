@@ -20,6 +20,7 @@ from tests.support.certificates import Authority
 from tests.support.command import command, own_process
 from tests.support.quorum import COPY_OPTIONS, Quorum, Voter, a_quorum
 from tests.support.servers import Server, free_port, redis_binary, wait_until
+from tests.support.tools import need
 
 PASSWORD = "of-all-parts"
 
@@ -49,8 +50,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 @pytest.fixture(scope="module")
 def quorum(authority: Authority) -> Iterator[Quorum]:
     """A quorum with TLS, passwords and limited rights between all parts."""
-    if redis_binary() is None:
-        pytest.skip("no redis-server on this machine")
+    need("redis-server")
     file = authority.folder / "password"
     file.write_text(PASSWORD)
     voter = authority.issue("voter", "127.0.0.1")

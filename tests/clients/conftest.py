@@ -17,6 +17,7 @@ from tests.support.certificates import Authority
 from tests.support.secure_servers import SecureServers
 from tests.support.servers import Server
 from tests.support.tokens import Issuer
+from tests.support.tools import fetched
 from tests.support.worker_process import WorkerProcess
 
 QUICK = {
@@ -88,10 +89,7 @@ def consumer_cluster() -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def jars() -> Path:
     """The folder with Apache Kafka."""
-    found = apache_kafka.jars()
-    if isinstance(found, str):
-        pytest.skip(found)
-    return found
+    return fetched(apache_kafka.jars(), "Java and Maven")
 
 
 @pytest.fixture(scope="module")

@@ -96,11 +96,8 @@ def kcat_reads(cluster: Cluster, topic: str) -> Found:
     return found
 
 
-WRITERS = [confluent_writes, aiokafka_writes, kafka_python_writes]
-READERS = [confluent_reads, aiokafka_reads, kafka_python_reads]
-if test_kcat.KCAT:  # without kcat, tests/clients/test_kcat.py is reported as skipped
-    WRITERS.append(kcat_writes)
-    READERS.append(kcat_reads)
+WRITERS = [confluent_writes, aiokafka_writes, kafka_python_writes, kcat_writes]
+READERS = [confluent_reads, aiokafka_reads, kafka_python_reads, kcat_reads]
 
 
 LONG = pytest.mark.long  # the storage does not read the records, so each codec is tested with one storage

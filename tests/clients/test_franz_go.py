@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests.clients.conftest import Cluster
+from tests.support.tools import need
 
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(900)]
 
@@ -19,8 +19,7 @@ PACKAGE, VERSION = "github.com/twmb/franz-go", "v1.22.4"
 @pytest.mark.parametrize("tests", ["TestTxnEtl", "TestShareGroup"])
 def test_consumers_come_and_go_while_they_copy_topics(cluster: Cluster, tmp_path: Path, tests: str) -> None:
     """In transactions, or with records that they accept, release and reject."""
-    if not shutil.which("go"):
-        pytest.skip("no go on this machine")
+    need("go")
 
     def go(*words: str) -> str:
         settings = {

@@ -7,6 +7,7 @@ import pytest
 from tests.clients.conftest import Cluster
 from tests.clients.groups import a_scene, members_come_and_go
 from tests.support.kafkajs import node_modules
+from tests.support.tools import fetched
 
 CLUSTER = "cluster of 3 + 3"
 
@@ -29,9 +30,7 @@ def test_members_join_leave_crash_and_return(group_cluster: Cluster, topic: str,
 
 @pytest.mark.parametrize("each_storage", ["embedded", pytest.param(CLUSTER, marks=pytest.mark.long)], indirect=True)
 def test_members_of_kafkajs_join_leave_crash_and_return(group_cluster: Cluster, topic: str) -> None:
-    found = node_modules()
-    if isinstance(found, str):
-        pytest.skip(found)
+    found = fetched(node_modules(), "npm")
     members_come_and_go(group_cluster, "kafkajs", topic, node_modules=found)
 
 

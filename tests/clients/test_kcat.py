@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 
 import pytest
 
 from tests.clients.conftest import Cluster
+from tests.support.tools import need
 
-KCAT = shutil.which("kcat") or shutil.which("kafkacat")
-
-pytestmark = pytest.mark.skipif(KCAT is None, reason="no kcat on this machine")
+pytestmark = pytest.mark.needs("kcat")
 
 
 def kcat(cluster: Cluster, *words: str, stdin: bytes = b"") -> bytes:
-    assert KCAT is not None
-    done = subprocess.run([KCAT, "-b", cluster.bootstrap, *words], input=stdin, capture_output=True, timeout=40)
+    done = subprocess.run([need("kcat"), "-b", cluster.bootstrap, *words], input=stdin, capture_output=True, timeout=40)
     assert done.returncode == 0, done.stderr.decode()
     return done.stdout
 

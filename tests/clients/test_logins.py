@@ -17,7 +17,7 @@ from redbroker.broker.audit import Event
 from redbroker.broker.server import Server
 from redbroker.security.scram import ITERATIONS_NEW
 from tests.support.logins import PASSWORD, login_required, set_password
-from tests.support.secure_clients import exchange, librdkafka, missing
+from tests.support.secure_clients import exchange, librdkafka, need_client
 from tests.support.secure_servers import Login
 
 
@@ -37,8 +37,7 @@ def login(server: Server, mechanism: str, user: str = "alice", password: str = P
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
 @pytest.mark.parametrize("client", ["confluent-kafka", "kafka-python", "aiokafka", "kcat"])
 async def test_a_client_logs_in(server: Server, client: str, mechanism: str) -> None:
-    if reason := missing(client):
-        pytest.skip(reason)
+    need_client(client)
     assert await asyncio.to_thread(exchange, client, login(server, mechanism), "orders") == ""
     assert server.broker.audit.counts[Event.LOGIN_FAILED] == 0
 

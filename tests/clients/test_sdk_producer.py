@@ -13,6 +13,7 @@ from tests.clients.conftest import Cluster
 from tests.clients.test_confluent_kafka import consuming
 from tests.support.group_members import Member
 from tests.support.kafkajs import node_modules
+from tests.support.tools import fetched
 
 RECORDS = 500
 
@@ -41,9 +42,7 @@ def test_a_client_without_further_packages_reads_batches_with_the_default_compre
     cluster: Cluster, topic: str
 ) -> None:
     """kafkajs has only gzip built in."""
-    found = node_modules()
-    if isinstance(found, str):
-        pytest.skip(found)
+    found = fetched(node_modules(), "npm")
     with Producer(cluster.storage_url) as producer:
         for number in range(RECORDS):
             producer.send_nowait(topic, b"%02000d" % number, partition=0)

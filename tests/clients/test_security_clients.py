@@ -14,7 +14,7 @@ from redbroker.engine.log.log import Append
 from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
 from tests.support.certificates import Authority
 from tests.support.logins import PASSWORD, login_required
-from tests.support.secure_clients import exchange, librdkafka, missing
+from tests.support.secure_clients import exchange, librdkafka, need_client
 from tests.support.secure_servers import Login, SecureServers
 from tests.support.secure_workers import secure_workers
 from tests.support.servers import Server
@@ -37,8 +37,7 @@ def workers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureServers]
 def test_a_client_logs_in_writes_and_reads(
     workers: SecureServers, client: str, listener: str, mechanism: str, topic: str
 ) -> None:
-    if reason := missing(client):
-        pytest.skip(reason)
+    need_client(client)
     assert exchange(client, workers.login(listener, mechanism), topic) == ""
 
 

@@ -27,7 +27,7 @@ from tests.support import apache_kafka
 from tests.support.apache_kafka import ApacheKafka
 from tests.support.certificates import Authority
 from tests.support.command import command
-from tests.support.secure_clients import CLIENTS, exchange, java_properties, librdkafka, missing
+from tests.support.secure_clients import CLIENTS, exchange, java_properties, librdkafka, need_client
 from tests.support.secure_servers import SecureServers
 from tests.support.secure_workers import secure_workers
 from tests.support.servers import Server
@@ -105,8 +105,7 @@ def servers(
 def client(request: pytest.FixtureRequest) -> str:
     """The name of a client that can run on this machine."""
     name = str(request.param)
-    if reason := missing(name):
-        pytest.skip(reason)
+    need_client(name)
     return name
 
 
@@ -143,8 +142,8 @@ def test_clients_renew_their_logins_under_load(
     tmp_path: Path, issuer: Issuer, clients: tuple[str, ...], lifetime_ms: int, seconds: int
 ) -> None:
     """kafkajs renews a login ten seconds before its end. kcat cannot renew it."""
-    if reason := "".join(map(missing, clients)):
-        pytest.skip(reason)
+    for client in clients:
+        need_client(client)
     with (
         Server() as storage,
         secure_workers(
@@ -189,8 +188,7 @@ def test_producers_and_consumers_need_no_other_rights(tmp_path: Path, issuer: Is
         secure_workers(storage.unix_url, Authority(tmp_path), issuer, **closed) as workers,
     ):
         for client in CLIENTS:
-            if missing(client):
-                continue
+            need_client(client)
             words = ("--producer", "--consumer", "--topic", client, "--group", "*", "--storage", storage.unix_url)
             assert command("acl", "add", "bob", *words).code == 0
             assert exchange(client, workers.login("sasl_ssl", "SCRAM-SHA-512", "bob"), client) == ""

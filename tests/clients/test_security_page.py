@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 import time
@@ -19,7 +18,7 @@ from tests.support.servers import Server, free_port
 PAGE = Path(__file__).parents[2] / "docs" / "security.md"
 
 
-@pytest.mark.skipif(not shutil.which("kcat"), reason="no kcat on this machine")
+@pytest.mark.needs("kcat")
 def test_ten_commands_lead_to_tls_a_login_and_rights(valkey: Server, tmp_path: Path) -> None:
     start, send = re.findall(r"^```sh\n(.*?)^```", PAGE.read_text(), re.M | re.S)
     assert len(re.sub(r"<<END$.*?^END$", "", start + send, flags=re.M | re.S).splitlines()) <= 10

@@ -16,7 +16,7 @@ from confluent_kafka.admin import AdminClient
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from tests.clients.conftest import Cluster
-from tests.support.secure_clients import missing
+from tests.support.secure_clients import need_client
 from tests.support.servers import Server, free_port
 from tests.support.transactional_clients import CLIENTS, END, Failed, TransactionalClient
 from tests.support.worker_process import WorkerProcess
@@ -34,8 +34,7 @@ Connect = Callable[..., TransactionalClient]
 @pytest.fixture(params=[*FAST, *(pytest.param(name, marks=pytest.mark.matrix) for name in CLIENTS if name not in FAST)])
 def client(request: pytest.FixtureRequest) -> str:
     """The name of a client. `make clients` runs the slow ones."""
-    if reason := missing(request.param):
-        pytest.skip(reason)
+    need_client(request.param)
     return str(request.param)
 
 

@@ -10,6 +10,7 @@ import pytest
 from tests.support.kafka_jars import jars, tool
 from tests.support.quorum import Quorum, a_quorum
 from tests.support.servers import wait_until
+from tests.support.tools import fetched
 from tests.support.worker_process import WorkerProcess
 
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(300)]
@@ -25,9 +26,7 @@ class Tools:
 
     def run(self, name: str, *words: str) -> str:
         """Return what a tool prints. It must succeed."""
-        folder = jars()
-        if isinstance(folder, str):
-            pytest.skip(folder)
+        folder = fetched(jars(), "Java and Maven")
         done = tool(folder, f"org.apache.kafka.tools.{name}", "--bootstrap-server", self.bootstrap, *words)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from collections.abc import Iterator
 from typing import Any
 
@@ -12,6 +11,7 @@ import pytest
 from redbroker.console import history
 from tests.support.console import Site, running_console
 from tests.support.servers import Server
+from tests.support.tools import need
 
 BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 """The first has no windows. The others need a second of processor time for the window of each test."""
@@ -34,9 +34,7 @@ def guarded(valkey: Server) -> Iterator[Site]:
 @pytest.fixture(scope="session")
 def shared_chromium() -> Iterator[Any]:
     """The browser of all tests in this process, and the event loop of Playwright. Its start takes seconds."""
-    program = next(filter(None, map(shutil.which, BROWSERS)), None)
-    if program is None:
-        pytest.skip("no Chromium on this machine")
+    program = need(*BROWSERS)
     from playwright.sync_api import sync_playwright
 
     with sync_playwright() as playwright:

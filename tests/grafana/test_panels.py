@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 import re
-import shutil
 import subprocess
 import time
 from collections.abc import Iterator
@@ -17,12 +16,13 @@ from examples.load import Load
 from examples.processes import Process, stop_all
 from grafana.__main__ import files
 from grafana.panels import ALERTS, DASHBOARDS
-from grafana.prometheus import Prometheus, prometheus_binary
+from grafana.prometheus import Prometheus
 from tests.support.app_load import AppLoad
 from tests.support.certificates import Authority
 from tests.support.quorum import a_quorum
 from tests.support.servers import wait_until
 from tests.support.tiered import TIERED
+from tests.support.tools import need
 
 ROOT = Path(__file__).parents[2]
 QUERIES = {
@@ -40,7 +40,6 @@ EMPTY = {
     "workers: Connections closed by the worker ({{reason}})": "no client was idle",
 }
 """Panels that can be empty, and the reason."""
-needs_promtool = pytest.mark.skipif(not shutil.which("promtool"), reason="needs Debian's package prometheus")
 
 
 def test_generated_files_are_up_to_date() -> None:
@@ -69,7 +68,7 @@ def test_panels_in_runbooks_exist() -> None:
     assert named <= titles
 
 
-@needs_promtool
+@pytest.mark.needs("prometheus", "promtool")
 def test_prometheus_accepts_the_configuration_and_the_rules() -> None:
     for words in (["config", "grafana/prometheus.yml"], ["rules", "grafana/alerts.yml"]):
         done = subprocess.run(["promtool", "check", *words], cwd=ROOT, capture_output=True, text=True)
@@ -79,8 +78,7 @@ def test_prometheus_accepts_the_configuration_and_the_rules() -> None:
 @pytest.fixture
 def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
     """A Prometheus that has scraped two workers, a client and an app for long enough to compute rates."""
-    if prometheus_binary() is None:
-        pytest.skip("prometheus (Debian's package) is not installed")
+    need("prometheus")
     processes: list[Process] = []
     with a_quorum() as quorum:
         try:
@@ -257,12 +255,12 @@ SILENT = [
 ]  # fmt: skip
 
 
-@needs_promtool
+@pytest.mark.needs("prometheus", "promtool")
 def test_an_alert_fires_only_after_its_condition_has_lasted(tmp_path: Path) -> None:
     check_alerts(tmp_path, [(alert, series, {0: False, minutes: True}) for alert, series, minutes in FIRING])
 
 
-@needs_promtool
+@pytest.mark.needs("prometheus", "promtool")
 def test_no_alert_fires_without_a_reason(tmp_path: Path) -> None:
     check_alerts(tmp_path, [(alert, series, dict.fromkeys(range(60), False)) for alert, series in SILENT])
 

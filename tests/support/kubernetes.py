@@ -25,14 +25,14 @@ from typing import Any
 import pytest
 import yaml
 
-from deploy.kubernetes.single_files import KUSTOMIZE, NO_KUSTOMIZE
+from deploy.kubernetes.single_files import KUSTOMIZE
 from tests.support.servers import free_port, valkey_binary, wait_until
 
 ROOT = Path(__file__).parents[2]
 MANUAL = (ROOT / "docs" / "kubernetes.md").read_text()
 WITH_VOTERS, PRODUCTION, WITH_OWN_REDIS, SERVICE = re.findall(r"^```yaml\n(.*?)^```", MANUAL, re.M | re.S)
 SERVICE_WITHOUT_LOGINS = SERVICE.replace("voters-secure", "voters")
-needs_kustomize = pytest.mark.skipif(KUSTOMIZE is None, reason=NO_KUSTOMIZE)
+needs_kustomize = pytest.mark.needs(KUSTOMIZE or "kustomize")
 
 
 def image() -> tuple[dict[str, str], list[str], list[str]]:

@@ -10,7 +10,6 @@ import itertools
 import json
 import logging
 import os
-import shutil
 import subprocess
 import tempfile
 import threading
@@ -22,9 +21,9 @@ from typing import Any
 from tests.support import apache_kafka
 from tests.support.kafkajs import node_modules
 from tests.support.secure_servers import Login
+from tests.support.tools import fetched, need
 
 GIVE_UP_S = 10
-KCAT = shutil.which("kcat") or shutil.which("kafkacat")
 INTERVAL_S = 0.01
 LOG_LINES = 5
 
@@ -64,12 +63,14 @@ def exchange(client: str, login: Login, topic: str, seconds: float = 0) -> str:
     return problem and "\n".join([*logged[:LOG_LINES], problem])
 
 
-def missing(client: str) -> str:
-    """Return why a client cannot run on this machine, or an empty string."""
-    if client == "kcat" and KCAT is None:
-        return "no kcat on this machine"
-    found = {"kafkajs": node_modules, "java": apache_kafka.jars}.get(client, str)()
-    return found if isinstance(found, str) else ""
+def need_client(client: str) -> None:
+    """Skip the test if a client cannot run on this machine."""
+    if client == "kcat":
+        need("kcat")
+    elif client == "kafkajs":
+        fetched(node_modules(), "npm")
+    elif client == "java":
+        fetched(apache_kafka.jars(), "Java and Maven")
 
 
 class Reading:
@@ -285,8 +286,7 @@ def python_options(login: Login) -> dict[str, Any]:
 
 def kcat(login: Login, topic: str, seconds: float) -> str:
     """Debian's kcat with librdkafka 2.0. It cannot use tokens with a signature."""
-    assert KCAT is not None
-    words = [KCAT, *(word for name, value in librdkafka(login).items() for word in ("-X", f"{name}={value}"))]
+    words = ["kcat", *(word for name, value in librdkafka(login).items() for word in ("-X", f"{name}={value}"))]
     first = subprocess.run([*words, "-L", "-m", "3"], capture_output=True, text=True, check=False)
     if first.returncode:
         return first.stderr

@@ -17,7 +17,7 @@ from tests.support.quorum import DURABLE, a_quorum
 from tests.support.servers import Server, wait_until
 
 PAGE = Path(__file__).parents[2] / "docs" / "backup.md"
-pytestmark = pytest.mark.skipif(not shutil.which("redis-cli"), reason="needs redis-cli")
+pytestmark = pytest.mark.needs("redis-cli")
 
 
 def shell(script: str, *servers: Server, **variables: object) -> None:

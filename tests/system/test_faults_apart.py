@@ -6,6 +6,7 @@ The tests query the servers through unix sockets, which a partition does not aff
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -16,6 +17,7 @@ from confluent_kafka.admin import AdminClient
 from redbroker import Producer
 from tests.support.quorum import Voter, a_quorum
 from tests.support.servers import Server, wait_until
+from tests.support.tools import need
 from tests.system.faults.apart import NotPermitted, Party, a_network
 from tests.system.faults.nemesis import FAULTS, Fault, Nemesis
 from tests.system.faults.run import Plan, run
@@ -29,6 +31,8 @@ CLIENTS = ("confluent-writes", "sdk-writes", "confluent-reads", "sdk-reads", "ac
 
 @pytest.fixture(autouse=True)
 def permitted() -> Iterator[None]:
+    if os.geteuid() == 0:
+        need("nft")
     try:
         with a_network() as network:
             network.cut([Party(1, (1,))], [Party(2, (2,))])

@@ -15,7 +15,6 @@ from tests.system.faults.scenarios import (
     EVERYSEC,
     MEMORY,
     SETTLED,
-    STRACE,
     killed_and_promoted,
     killed_and_restarted,
     patched_scripts,
@@ -95,7 +94,7 @@ async def test_fsync_always_keeps_acknowledged_records_through_a_restart(path: P
 
 
 @pytest.mark.long  # it checks the harness, as does the test with acks=1
-@pytest.mark.skipif(not STRACE, reason="needs strace, which makes the disk slow")
+@pytest.mark.needs("strace")  # it makes the disk slow
 async def test_fsync_everysec_can_lose_records_of_both_copies_in_a_restart(path: Path) -> None:
     verdict = await killed_and_restarted(path, EVERYSEC, acks=-1)
     assert verdict.fatal()["lost-write"] >= BURST

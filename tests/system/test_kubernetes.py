@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import ssl
 import subprocess
 import sys
@@ -41,7 +40,7 @@ from tests.support.servers import Server, free_port, redis_binary, started, wait
 
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.skipif(not (shutil.which("redis-cli") and redis_binary()), reason="no Redis on this machine"),
+    pytest.mark.needs("redis-server", "redis-cli"),
     needs_kustomize,
 ]
 

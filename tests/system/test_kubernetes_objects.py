@@ -25,6 +25,7 @@ from tests.support.kubernetes import (
     one,
     read,
 )
+from tests.support.tools import missing
 
 pytestmark = needs_kustomize
 SCHEMAS = ROOT / ".venv" / "kubernetes" / "schemas"
@@ -60,8 +61,10 @@ def test_the_objects_of_kubernetes_are_valid() -> None:
             kubernetes_validate.validate(resource, kubernetes_validate.latest_version(), strict=True)
 
 
-@pytest.mark.skipif(not SCHEMAS.exists(), reason="the schemas are not installed; fix: run .ci/kubernetes")
 def test_the_objects_of_keda_and_prometheus_are_valid() -> None:
+    if not SCHEMAS.exists():
+        missing("the schemas of KEDA (with `.ci/kubernetes`)")
+
     def strict(schema: dict[str, Any]) -> dict[str, Any]:
         return schema | {"additionalProperties": False} if "properties" in schema else schema
 

@@ -16,9 +16,9 @@ from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.redis.announcements import RedisAnnouncements
 from redbroker.errors import KafkaError
+from tests.engine.redis.replicated import BINARIES
 from tests.support.clusters import a_master
 from tests.support.moving_address import MovingAddress
-from tests.support.servers import redis_binary, valkey_binary
 from tests.support.storages import Load, opened
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
@@ -29,11 +29,9 @@ TAIL = b"rb:{one:0}:tail"
 RECOVERY_S = 15
 
 
-@pytest.fixture(params=[valkey_binary(), redis_binary()], ids=["valkey", "redis"])
+@pytest.fixture(params=BINARIES, ids=["valkey", "redis"])
 async def address(request: pytest.FixtureRequest) -> AsyncIterator[MovingAddress]:
     """A master and its replica behind one address."""
-    if request.param is None:
-        pytest.skip("no redis-server on this machine")
     with a_master(binary=request.param) as (master, replica):
         async with MovingAddress(master, replica).listening() as listening:
             yield listening

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import shutil
 import signal
 import subprocess
 import time
@@ -24,6 +23,7 @@ from redbroker.errors import KafkaError
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
 from tests.support.clusters import Cluster
 from tests.support.servers import Server, wait_until
+from tests.support.tools import need
 from tests.support.worker_process import running_workers
 
 pytestmark = pytest.mark.system
@@ -139,10 +139,9 @@ def read_by_clients(address: str, found: dict[int, tuple[bytes | None, bytes | N
     finally:
         consumer.close()
     assert seen == found
-    if kcat := shutil.which("kcat"):
-        words = (kcat, "-b", address, "-C", "-t", "facts", "-p", "0", "-o", "beginning", "-e", "-q", "-f", "%o %k %s\n")
-        printed = subprocess.run(words, capture_output=True, timeout=30, check=True).stdout
-        assert printed.splitlines() == [b"%d %b %b" % (offset, *pair) for offset, pair in sorted(found.items())]
+    words = ("-b", address, "-C", "-t", "facts", "-p", "0", "-o", "beginning", "-e", "-q", "-f", "%o %k %s\n")
+    printed = subprocess.run([need("kcat"), *words], capture_output=True, timeout=30, check=True).stdout
+    assert printed.splitlines() == [b"%d %b %b" % (offset, *pair) for offset, pair in sorted(found.items())]
 
 
 def fail_over_to_the_replica(cluster: Cluster, slot: int, victim: Server) -> None:

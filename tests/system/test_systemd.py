@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import sys
 from configparser import ConfigParser
 from pathlib import Path
 
-import pytest
-
 from redbroker.cli.application import COMMANDS
 from redbroker.config import Settings
+from tests.support.tools import need
 
 UNIT = Path(__file__).parents[2] / "deploy" / "redbroker.service"
 
@@ -25,8 +23,7 @@ def test_the_unit_is_valid(tmp_path: Path) -> None:
     assert int(service["LimitNOFILE"]) > Settings().connections_max
     program, command = service["ExecStart"].split()
     assert program.endswith("/redbroker") and command in COMMANDS
-    if not shutil.which("systemd-analyze"):
-        pytest.skip("no systemd-analyze on this machine")
+    need("systemd-analyze")
     (unit := tmp_path / UNIT.name).write_text(UNIT.read_text().replace(program, sys.executable))
     done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False, timeout=30)
     assert (done.returncode, done.stderr) == (0, "")

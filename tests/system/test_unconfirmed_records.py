@@ -13,7 +13,8 @@ from redbroker.engine import Engine
 from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append, Appended
 from redbroker.wire.records import Record, build_batch
-from tests.support.servers import Server, redis_binary, started, valkey_binary, wait_until
+from tests.support.servers import Server, started, valkey_binary, wait_until
+from tests.support.tools import need
 
 pytestmark = pytest.mark.system
 OLD_MS = 3_600_000
@@ -22,9 +23,7 @@ OLD_MS = 3_600_000
 @contextlib.asynccontextmanager
 async def a_pair(kind: str) -> AsyncIterator[tuple[Engine, Server]]:
     """An engine with a master and its replica."""
-    binary = valkey_binary() if kind == "valkey" else redis_binary()
-    if binary is None:
-        pytest.skip("no redis-server on this machine")
+    binary = valkey_binary() if kind == "valkey" else need("redis-server")
     master = Server(binary=binary)
     replica = Server("--replicaof", f"127.0.0.1 {master.port}", binary=binary)
     with started([master, replica]):

@@ -32,12 +32,10 @@ from redbroker.wire.record_set import (
     split_records,
     to_varint,
 )
+from tests.support.tools import need_compiled
 
-if not is_compiled():
-    pytest.skip(
-        "the decoder was not compiled from this source: no C compiler or no Python headers", allow_module_level=True
-    )
-from redbroker.wire import _record_set
+need_compiled(is_compiled())
+from redbroker.wire import _record_set  # noqa: E402
 
 SHAPE: Shape = (ConsumerRecord, ("flights", 2), (9,))
 BARE: Shape = (Record, (), ())

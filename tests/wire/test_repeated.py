@@ -18,10 +18,10 @@ from redbroker.errors import KafkaError
 from redbroker.wire.records import Record, build_batch, crc32c
 from redbroker.wire.repeated import compiled, place_in_python
 from redbroker.wire.schema import NULL_UUID
+from tests.support.tools import need_compiled
 from tests.support.worker import request_frame
 
-if compiled is None:
-    pytest.skip("not compiled: no C compiler or no Python headers", allow_module_level=True)
+need_compiled(compiled)
 
 API = produce.API
 Data, Part = API.request.struct("topic_data"), API.request.struct("topic_data.partition_data")

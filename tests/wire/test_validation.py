@@ -17,12 +17,12 @@ from redbroker.wire.record_set import is_compiled
 from redbroker.wire.records import HEADER_BYTES, Record, batch_of_payload, build_batch, iter_records, read_header
 from redbroker.wire.validation import FRESH_MS, check_produced, largest_timestamp, recompress
 from tests.support.errors import raises_code
+from tests.support.tools import need_compiled
 
 ROOM = 1 << 20
 NOW_MS = 1_800_000_000_000
 OLD_MS = NOW_MS - 3_600_000
 every_codec = pytest.mark.parametrize("codec", list(CODECS))
-compiled = pytest.mark.skipif(not is_compiled(), reason="only the compiled code reads every batch")
 
 
 def with_field(batch: bytes, form: str, at: int, *values: int) -> bytes:
@@ -200,8 +200,8 @@ def test_a_compressed_batch_cannot_claim_many_records(count: int) -> None:
         largest(batch)
 
 
-@compiled
 def test_malformed_records_are_rejected_if_their_header_is_plausible() -> None:
+    need_compiled(is_compiled())  # only that code reads every batch
     batch = bytearray(batch_with(NOW_MS, "none", NOW_MS, NOW_MS))
     batch[61] += 2  # the first record's length
     with raises_code(ErrorCode.INVALID_RECORD):

@@ -15,7 +15,7 @@ import bcrypt
 import pytest
 from starlette.applications import Starlette
 
-from grafana.prometheus import Prometheus, prometheus_binary
+from grafana.prometheus import Prometheus
 from redbroker.broker.http.login import PROBES, matches
 from redbroker.broker.http.server import HttpServer
 from redbroker.broker.logins.passwords import FAILURE_S
@@ -267,7 +267,7 @@ async def test_a_silent_client_is_disconnected(monkeypatch: pytest.MonkeyPatch, 
         writer.close()
 
 
-@pytest.mark.skipif(prometheus_binary() is None, reason="prometheus (Debian's package) is not installed")
+@pytest.mark.needs("prometheus")
 async def test_prometheus_can_log_in_in_all_three_ways(users: Path, tmp_path: Path) -> None:
     (tmp_path / "password").write_text("secret")
     (tmp_path / "tokens").write_text(TOKEN)

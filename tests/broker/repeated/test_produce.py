@@ -23,10 +23,10 @@ from redbroker.security.acls import AclBinding, Operation, PatternType, Permissi
 from redbroker.wire.primitives import to_uvarint
 from redbroker.wire.repeated import compiled
 from redbroker.wire.schema import NULL_UUID
+from tests.support.tools import need_compiled
 from tests.support.worker import a_batch, only, request_frame, response_of
 
-if compiled is None:
-    pytest.skip("not compiled: no C compiler or no Python headers", allow_module_level=True)
+need_compiled(compiled)
 
 API = produce.API
 Data, Part = API.request.struct("topic_data"), API.request.struct("topic_data.partition_data")

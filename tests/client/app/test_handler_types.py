@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.pyright import pyright
+from tests.support.tools import fetched
 from tests.support.type_checker import mypy_report
 
 PROGRAM = """
@@ -108,7 +109,5 @@ def test_mypy(tmp_path: Path) -> None:
 @pytest.mark.system
 def test_pyright(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
-    done = pyright(tmp_path / "program.py")
-    if isinstance(done, str):
-        pytest.skip(done)
+    done = fetched(pyright(tmp_path / "program.py"), "npm")
     assert lines_of(done.stdout) == WRONG, done.stdout

@@ -20,17 +20,16 @@ from tests.engine.log.logs import a_topic, calls, log_at, log_on
 from tests.support.clusters import a_master, a_sentinel, in_step
 from tests.support.errors import code_of
 from tests.support.failures import configured, paused
-from tests.support.servers import Server, redis_binary, valkey_binary, wait_until
+from tests.support.servers import Server, valkey_binary, wait_until
 from tests.support.storages import opened
+from tests.support.tools import need
 from tests.support.waiting import until
 
 
 @pytest.fixture(scope="module", params=["valkey", "redis"])
 def shared(request: pytest.FixtureRequest) -> Iterator[tuple[Server, Server]]:
     """A master and its replica, of either kind."""
-    binary = valkey_binary() if request.param == "valkey" else redis_binary()
-    if binary is None:
-        pytest.skip("no redis-server on this machine")
+    binary = valkey_binary() if request.param == "valkey" else need("redis-server")
     with a_master(binary=binary) as (master, replica):
         yield master, replica
 

@@ -14,8 +14,8 @@ from redbroker.errors import ErrorCode
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server, redis_binary, valkey_binary
 
-NO_REDIS = pytest.mark.skipif(not redis_binary(), reason="no Redis")
-BINARIES = [valkey_binary(), pytest.param(redis_binary(), marks=NO_REDIS)]
+NEEDS_REDIS = pytest.mark.needs("redis-server")
+BINARIES = [valkey_binary(), pytest.param(redis_binary(), marks=NEEDS_REDIS)]
 TOO_FEW = {ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND}
 
 

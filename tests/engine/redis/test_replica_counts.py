@@ -22,7 +22,7 @@ from redbroker.engine.slots import SLOTS, key_slot
 from redbroker.engine.storage import Address
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import TopicPartition
-from tests.engine.redis.replicated import BINARIES, NO_REDIS, TOO_FEW, accepted, put, rejected
+from tests.engine.redis.replicated import BINARIES, NEEDS_REDIS, TOO_FEW, accepted, put, rejected
 from tests.support.clusters import Cluster, a_cluster, a_master, a_sentinel
 from tests.support.servers import Server, redis_binary, valkey_binary, wait_until
 from tests.support.waiting import until
@@ -144,7 +144,9 @@ async def test_without_permission_for_cluster_shards_the_count_comes_from_cluste
 # --- changes while a worker runs --------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("binary", [valkey_binary(), pytest.param(redis_binary(), marks=[NO_REDIS, pytest.mark.long])])
+@pytest.mark.parametrize(
+    "binary", [valkey_binary(), pytest.param(redis_binary(), marks=[NEEDS_REDIS, pytest.mark.long])]
+)
 async def test_a_new_replica_counts_for_the_partitions_of_its_master_when_it_is_in_sync(
     binary: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -13,7 +13,7 @@ from redbroker.engine.redis.target import Access, parse_target
 from redbroker.engine.storage import Address, StorageError
 from redbroker.errors import ErrorCode
 from tests.support.clusters import TlsServer
-from tests.support.servers import Server, free_port, redis_binary
+from tests.support.servers import Server, free_port
 from tests.support.storages import ONCE, keys_of, on_masters, opened
 
 
@@ -135,7 +135,7 @@ async def test_a_unix_socket_can_be_used(redis7: Server) -> None:
         assert [address for address, _ in await on_masters(storage, "PING")] == [redis7.socket_path]
 
 
-@pytest.mark.skipif(redis_binary() is None, reason="no redis-server on this machine")
+@pytest.mark.needs("redis-server", "openssl")
 async def test_tls_works_and_certificates_are_checked() -> None:
     with TlsServer() as server:
         assert isinstance(server, TlsServer)

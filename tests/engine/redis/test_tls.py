@@ -14,10 +14,10 @@ from redbroker.engine.storage import Address, StorageError
 from redbroker.errors import KafkaError
 from tests.support.certificates import Authority
 from tests.support.clusters import TlsServer
-from tests.support.servers import Server, redis_binary, wait_until
+from tests.support.servers import Server, wait_until
 from tests.support.storages import opened
 
-pytestmark = [pytest.mark.skipif(redis_binary() is None, reason="no redis-server on this machine")]
+pytestmark = pytest.mark.needs("redis-server", "openssl")
 
 
 async def test_new_certificates_are_used_without_a_restart(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

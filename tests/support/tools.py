@@ -1,0 +1,65 @@
+"""Programs that some tests need, and that `make test` does not install. Also a plugin of pytest.
+
+A test has the marker `needs("kcat")`, or calls `need("kcat")`. Without the program it is skipped, and the last line of
+the run says what to install. With REQUIRE_TOOLS=1, it fails.
+"""
+
+from __future__ import annotations
+
+import collections
+import os
+import shutil
+from collections.abc import Iterator
+from typing import NoReturn, TypeVar
+
+import pytest
+
+SKIPPED = "Skipped: install "
+T = TypeVar("T")
+
+
+def missing(tool: str, why: str = "") -> NoReturn:
+    """Skip the test or the module, or fail. `tool` completes the sentence "install …"."""
+    reason = f"install {tool}\n{why}".strip()
+    if os.environ.get("REQUIRE_TOOLS") == "1":
+        pytest.fail(f"a tool is missing, and REQUIRE_TOOLS=1 allows no skip; fix: {reason}", pytrace=False)
+    pytest.skip(reason, allow_module_level=True)
+
+
+def need(program: str, *other_names: str) -> str:
+    """Return the path of a program."""
+    return next(filter(None, map(shutil.which, (program, *other_names))), None) or missing(program)
+
+
+def fetched(found: T | str, tool: str) -> T:
+    """Return what npm or Maven has fetched. A string is the reason why they have not."""
+    return missing(tool, found) if isinstance(found, str) else found
+
+
+def need_compiled(is_compiled: object) -> None:
+    """For tests of the C code."""
+    if not is_compiled:
+        missing("a C compiler with Python's headers (then `make clean`)")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "needs(*programs): skipped without these programs; fails with REQUIRE_TOOLS=1")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    for marker in item.iter_markers("needs"):
+        for program in marker.args:
+            need(program)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_sessionfinish(session: pytest.Session) -> Iterator[None]:
+    """Write one line after pytest's own last line."""
+    yield
+    if reporter := session.config.pluginmanager.get_plugin("terminalreporter"):
+        reasons = (report.longrepr[2].partition("\n")[0] for report in reporter.stats.get("skipped", []))
+        counts = collections.Counter(each.removeprefix(SKIPPED) for each in reasons if each.startswith(SKIPPED))
+        if counts:
+            tools = ", ".join(f"{tool} for {count}" for tool, count in sorted(counts.items()))
+            reporter.write_line(f"{counts.total()} skipped for missing tools; fix: install {tools}")
