@@ -8,7 +8,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lowest check check-types check-rest bench faults containers clients suites format docs dashboards clean
+.PHONY: help demo test lowest newest release check check-types check-rest bench faults containers clients suites format docs dashboards clean
 
 help:            ## show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -34,6 +34,14 @@ LOWEST := $(addprefix tests/, \
 lowest: .venv/.lowest ## run a part of the tests with the lowest version of each dependency; ARGS=tests: all of them
 	@.venv/lowest/bin/python -m pytest -n 4 --dist worksteal $(or $(ARGS),$(LOWEST))
 
+SDK := $(addprefix tests/, client streams schemas examples test_pytest_plugin.py test_timeouts.py clients/test_sdk_*.py)
+
+newest: .venv/.newest ## run the tests of the SDK with the newest Python; NEWEST=PATH: if it is not on the PATH
+	@.venv/newest/bin/python -m pytest -n 4 --dist loadfile $(or $(ARGS),$(SDK))
+
+release:         ## run all that must pass before a release; PARTS="lowest faults": only these parts
+	@sh .ci/release $(PARTS)
+
 check: .venv/.check  ## check style, format, types and imports; with npm, also the examples with pyright
 	@$(MAKE) --no-print-directory -j 2 check-types check-rest
 
@@ -56,7 +64,7 @@ containers: .venv/.test ## test the image and the compose file in a separate Doc
 	@$(PY) -m tests.system.containers
 
 clients: .venv/.test ## test every Kafka client: logins and transactions; needs Java, Maven, npm, kcat and Go
-	@$(PY) -m pytest -m matrix tests/clients $(ARGS)
+	@$(PY) -m pytest -m matrix $(ARGS)
 
 suites: .venv/.test  ## run the tests of other Kafka clients, whose trees are in FOLDER; ARGS=--help shows the options
 	@$(PY) -m tests.clients.suites "$(or $(FOLDER),$(error FOLDER is missing; fix: make suites FOLDER=PATH))" $(ARGS)
@@ -77,6 +85,6 @@ clean:           ## remove the environment and all build results
 	rm -rf .venv build dist redbroker/wire/*.so .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 
 # One file per extra, so that `make demo` does not install mypy.
-.venv/.demo .venv/.test .venv/.lowest .venv/.check .venv/.bench: .venv/.%: pyproject.toml hatch_build.py $(wildcard redbroker/wire/*.[ch]) .ci/venv
+.venv/.demo .venv/.test .venv/.lowest .venv/.newest .venv/.check .venv/.bench: .venv/.%: pyproject.toml hatch_build.py $(wildcard redbroker/wire/*.[ch]) .ci/venv
 	@sh .ci/venv $*
 	@touch $@
