@@ -1,6 +1,6 @@
-"""librdkafka's own tests of share groups. `make clients` runs them if LIBRDKAFKA_TESTS is set.
+"""librdkafka's own tests of share groups. `make clients` runs them.
 
-It is the folder `tests` of librdkafka 2.16 or later, with the built program `test-runner`. Some parts are left out:
+LIBRDKAFKA_TESTS is the folder `tests` of librdkafka 2.16 or later, with the built `test-runner`. These are left out:
 
 * Tests with librdkafka's own mock of a cluster, and 0190, which needs a collector of metrics.
 * 0179, two of its parts: they expect that a response never has records of two partitions.
@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.clients.conftest import Cluster
+from tests.support.tools import missing
 
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(1800)]
 
@@ -33,9 +34,10 @@ TESTS = {
 """The parts of each test. An empty name stands for all of them."""
 
 
-@pytest.mark.skipif(not FOLDER, reason="LIBRDKAFKA_TESTS is not set")
 @pytest.mark.parametrize(("test", "part"), [(test, part) for test, parts in TESTS.items() for part in parts])
 def test_share_groups(cluster: Cluster, tmp_path: Path, test: str, part: str) -> None:
+    if not Path(FOLDER, "test-runner").is_file():
+        missing("librdkafka's tests (their folder in LIBRDKAFKA_TESTS)", "docs/contributing.md#releases says how")
     config = tmp_path / "test.conf"
     config.write_text(f"bootstrap.servers={cluster.bootstrap}\ntest.timeout.multiplier=3\n")
     settings = {

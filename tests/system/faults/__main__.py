@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import random
 import sys
+import tempfile
 from dataclasses import replace
 from enum import Enum
 from pathlib import Path
@@ -17,7 +19,9 @@ from typing import Annotated
 import typer
 
 from tests.support.servers import redis_binary
+from tests.system.faults.apart import NotPermitted, a_network
 from tests.system.faults.checker import Policy
+from tests.system.faults.disk import a_disk
 from tests.system.faults.report import conclusion, page
 from tests.system.faults.rolling import clients_of, roll
 from tests.system.faults.run import LOADS, SHARDS, Plan, rounds, run
@@ -45,6 +49,8 @@ def long_run(
     out: Annotated[Path, typer.Option(help="Where history and report go.")] = Path("build/faults"),
 ) -> None:
     """Cause faults, or a rolling update; check the history, write the report."""
+    if os.environ.get("REQUIRE_TOOLS") == "1" and not old:
+        require_all_faults()
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
     logging.getLogger("tests.system.faults").setLevel(logging.INFO)
     number = random.randrange(1_000_000) if seed is None else seed
@@ -77,6 +83,15 @@ def long_run(
     for line in (*late, *outcome.verdict.notes):
         print(line)
     sys.exit(not outcome.valid)
+
+
+def require_all_faults() -> None:
+    """End the program if the run would have no disconnected networks or no full disks."""
+    try:
+        with tempfile.TemporaryDirectory() as folder, a_network(), a_disk(Path(folder)):
+            pass
+    except NotPermitted as why:
+        sys.exit(f"some faults are impossible here: {why}; fix: run as root on Linux, with nftables and e2fsprogs")
 
 
 @app.command("windows")
