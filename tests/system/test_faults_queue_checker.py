@@ -62,6 +62,15 @@ def letter(attempts: int) -> dict[str, Any]:
     return op("letter", "ok", "final", 99.0, offset=0, attempts=attempts)
 
 
+def deleted(at: float, start: int = 1) -> dict[str, Any]:
+    return op("delete", "ok", "ann", at, start=start)
+
+
+def tried(by: str, first: int, last: int) -> Ops:
+    """Attempts whose locks end, one in ten seconds."""
+    return [acquired(by, 10 * attempts, attempts=attempts) for attempts in range(first, last + 1)]
+
+
 def fault(name: str, at: float, end: float, target: str = "") -> Ops:
     return [op("fault", "invoke", "nemesis", at, name=name, target=target), op("healed", "ok", "nemesis", end)]
 
@@ -91,6 +100,32 @@ CASES: dict[str, tuple[str, Ops]] = {
     "a member accepts a job that another one still has": (
         "revived-job",
         in_order(acquired("ann", 1), acquired("ben", 10, attempts=2), said("accept", "ann", 11), final()),
+    ),
+    "the engine confirms a late acceptance of a finished job that is not deleted": (
+        "revived-job", in_order(acquired("ann", 1), handled("ben", 10, attempts=2), said("accept", "ann", 12), final()),
+    ),
+    "it is deleted only afterwards": (
+        "revived-job",
+        in_order(acquired("ann", 1), handled("ben", 10, attempts=2), said("accept", "ann", 12), deleted(13), final()),
+    ),
+    "only earlier jobs, and those of another log, are deleted": (
+        "revived-job",
+        in_order(acquired("ann", 1), handled("ben", 10, attempts=2), deleted(11, start=0),
+                 deleted(11) | {"log": "jobs:1"}, said("accept", "ann", 12), final()),
+    ),
+    "a worker confirms a late acceptance, and the job uses up its attempts afterwards": (
+        "revived-job",
+        in_order(tried("cai", 1, 1), said("accept", "cai", 15), tried("ben", 2, ATTEMPTS), final(), letter(ATTEMPTS)),
+    ),
+    "a worker confirms a late acceptance, and the job becomes a dead letter": (
+        "needless-letter", in_order(acquired("cai", 1), said("reject", "cai", 2, answer="fail"),
+                                    acquired("cai", 5, attempts=2), said("accept", "cai", 20, attempts=2), final(),
+                                    letter(2)),
+    ),
+    "the engine confirms a late renewal of a job that another member has released": (
+        "shared-job",
+        in_order(acquired("ann", 1), acquired("ben", 10, attempts=2), said("release", "ben", 10.5, attempts=2),
+                 deleted(10.9), said("renew", "ann", 11), handled("ben", 12, attempts=3), final()),
     ),
     "it comes back to the same member": ("revived-job", in_order(handled("ann", 1), handled("ann", 2), final())),
     "a job is in flight at the end": ("stuck-job", in_order(handled("ann", 1), final(in_flight=1, first=0))),
@@ -181,8 +216,16 @@ GOOD: dict[str, Ops] = {
         *(acquired("cai", 4 * attempts, attempts=attempts) for attempts in range(1, ATTEMPTS + 1)),
         said("accept", "cai", 90, attempts=ATTEMPTS), final(), letter(ATTEMPTS),
     ),
-    "a late acceptance of a job that another member has finished, and retention has deleted": in_order(
-        acquired("ann", 1), handled("ben", 10, attempts=2), said("accept", "ann", 12), final(),
+    "a late acceptance of a deleted dead letter": in_order(
+        tried("ann", 1, 1), tried("ben", 2, ATTEMPTS), deleted(89), said("accept", "ann", 90), final(),
+        letter(ATTEMPTS),
+    ),
+    "an answer is late, and an earlier member has tried to accept the job": in_order(
+        acquired("ann", 1), acquired("cai", 5, attempts=2), said("accept", "ann", 6, answer="info"),
+        said("accept", "cai", 7, attempts=2, took=5), final(),
+    ),
+    "a late renewal of a deleted job": in_order(
+        acquired("ann", 1), handled("ben", 10, attempts=2), deleted(11), said("renew", "ann", 12), final(),
     ),
     "a finished job is deleted": in_order(delayed(0, 1, 2), handled("ann", 3), [
         op("end", "ok", "final", 99.0, start=1, end=1, complete=True),
@@ -200,6 +243,43 @@ GOOD: dict[str, Ops] = {
 def test_a_good_history_has_no_anomaly(case: str) -> None:
     verdict = check([*OPEN, *GOOD[case]])
     assert not verdict.findings, verdict.findings
+
+
+NOT_FINISHED: dict[str, Ops] = {
+    "still has it": [],
+    "has released it": said("release", "ben", 10.5, attempts=2),
+    "has renewed it": said("renew", "ben", 10.5, attempts=2),
+    "was killed": fault("kill-member", 10.5, 10.8, "ben"),
+    "was paused": fault("pause-member", 5, 5.5, "ben"),
+    "was refused its acceptance": said("accept", "ben", 14, attempts=2, answer="fail"),
+    "was refused its rejection": said("reject", "ben", 14, attempts=2, answer="fail"),
+    "accepts it only afterwards": said("accept", "ben", 17, attempts=2, answer=None),
+}
+"""What the second member of a job does."""
+
+
+def accepted_late(by: str, *parts: Ops | dict[str, Any]) -> Ops:
+    """The first member of a job accepts it after a second one has got it. The job is deleted before that."""
+    taken = [acquired(by, 1), acquired("ben", 10, attempts=2), deleted(15)]
+    return [*OPEN, *in_order(taken, said("accept", by, 16), *parts, final())]
+
+
+@pytest.mark.parametrize("by", ["ann", "cai"])
+@pytest.mark.parametrize("case", NOT_FINISHED)
+def test_a_late_acceptance_is_not_excused_if_the_other_member_has_not_finished(case: str, by: str) -> None:
+    assert "revived-job" in check(accepted_late(by, NOT_FINISHED[case])).fatal()
+
+
+@pytest.mark.parametrize("by", ["ann", "cai"])
+@pytest.mark.parametrize("answer", ["ok", "info", None])
+@pytest.mark.parametrize("kind", ["accept", "reject"])
+def test_a_late_acceptance_of_a_finished_job_is_excused_unless_the_job_runs_again(
+    kind: str, answer: str | None, by: str
+) -> None:
+    finished = [*said(kind, "ben", 11, attempts=2, answer=answer), *[letter(2)] * (kind == "reject")]
+    assert not check(accepted_late(by, finished)).findings
+    for again in (acquired("dan", 20, attempts=3), acquired("dan", 20, attempts=3, began=0), acquired("ben", 20)):
+        assert "revived-job" in check(accepted_late(by, finished, again)).fatal()
 
 
 TOLERATED: dict[str, tuple[str, Ops]] = {

@@ -13,6 +13,7 @@ A line is one operation. Its clock is the system's monotonic one, which all proc
     {"by": "final",    "f": "committed", "type": "ok", "log": "t:0", "group": …,"offset": 9, "epoch": 3, "epoch_end": 9}
     {"by": "txn-0",    "f": "transaction", "type": "invoke", "commit": true, "values": {"t:0": [v, …], "t:1": [v, …]}}
     {"by": "probe-0",  "f": "stable", "type": "ok", "log": …, "worker": …, "epoch": 3, "stable": 7, "high_watermark": 9}
+    {"by": "member-0", "f": "delete", "type": "ok", "log": "t:0", "start": 40}     earlier records are deleted by now
     {"by": "nemesis",  "f": "fault", "type": "invoke" | "ok", "id": 7, "name": "kill-master", "target": "…"}
 
 A `transaction` line is written before the producer sends the request to commit or abort. The line of a chain also has

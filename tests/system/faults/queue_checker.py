@@ -17,6 +17,9 @@ Redis confirms acknowledgements, but not locks, to all copies: a failover can lo
 members with Kafka's protocol if their worker disappears: then their locks end at once.
 
 A member can get its own job again when the lock has ended. What it acknowledges first is then for both deliveries.
+
+A late acknowledgement of a finished job can be confirmed without an effect. A worker does that, as Kafka does. The
+engine does it only if the job is also deleted, which a `delete` line must show. The job must never run again.
 """
 
 from __future__ import annotations
@@ -61,6 +64,8 @@ class Delivery:
     """When the member sent its last acknowledgement."""
     ended: float = ENDLESS
     """When the member sent one that ends the lock, or died."""
+    finished: float = ENDLESS
+    """When the member accepted or rejected the job, unless that was refused."""
     held: bool = False
     """An acknowledgement was confirmed."""
 
@@ -72,11 +77,32 @@ class Job:
     deliveries: list[Delivery] = field(default_factory=list)
     value: str = ""
     accepts: list[tuple[str, float]] = field(default_factory=list)
+    late: list[tuple[Delivery, str, float]] = field(default_factory=list)
+    """Confirmed acknowledgements that had no effect if the job was finished: whose, their kind, and when."""
     perhaps: bool = False
     """A member has asked to accept it."""
     rejected: bool = False
     letters: list[int] = field(default_factory=list)
     """The attempts in its dead letters."""
+
+    def confirm(self, delivery: Delivery, kind: str, at: float) -> None:
+        """An acknowledgement has had its effect."""
+        delivery.held = True
+        if kind == "renew":
+            delivery.lock_end = delivery.asked + LOCK_S
+        elif kind == "accept":
+            self.accepts.append((delivery.by, at))
+
+    def finished_by(self, late: Delivery, at: float) -> str | None:
+        """The member with which the job can have ended before a late acknowledgement was confirmed.
+
+        It has accepted or rejected the job, or had its last attempt. A release or its death finishes no other attempt.
+        """
+        found = [each for each in self.deliveries if (each.began or each.at) < at]  # the SDK does not know `began`
+        if not any(attempts >= ATTEMPTS for attempts in self.letters):
+            own = max(each.attempts for each in found if each.by == late.by)
+            found = [each for each in found if each is not late and each.attempts >= own and each.finished < at]
+        return max(found, key=lambda each: (each.attempts, each.at)).by if found else None
 
 
 class QueueChecker:
@@ -86,6 +112,8 @@ class QueueChecker:
         self._verdict = verdict
         self._jobs: dict[tuple[str, int], Job] = defaultdict(Job)
         self._logs: set[str] = set()
+        self._starts: dict[str, int] = defaultdict(int)
+        """For each log, the offset before which all jobs are known to be deleted by now."""
         self._direct: dict[str, bool] = {}
         """Members, and whether they use the engine. The others use a worker."""
         self._faults: list[list[float]] = []
@@ -115,6 +143,8 @@ class QueueChecker:
                 self._acquired(op)
             case "acknowledge", _:
                 self._acknowledged(op)
+            case "delete", _:
+                self._starts[op["log"]] = max(self._starts[op["log"]], op["start"])
             case "delay", "invoke":
                 self._delayed[op["value"]] = op
             case "delay", "ok":
@@ -174,18 +204,16 @@ class QueueChecker:
                 job.rejected |= kind == "reject"
                 if kind != "renew":
                     delivery.ended = min(delivery.ended, op["at"])
-                continue
-            # If others have finished the job meanwhile, a worker confirms it, as Kafka does. So does the engine once
-            # retention has deleted the job.
-            passed_on = any(each.attempts > attempts and each.ended < op["at"] for each in job.deliveries)
-            if op["type"] == "ok" and op["at"] >= delivery.lock_end and (passed_on or not self._direct.get(by, True)):
-                continue
-            delivery.held |= op["type"] == "ok"
-            if op["type"] == "ok" and kind == "renew":
-                delivery.lock_end = delivery.asked + LOCK_S
-            elif op["type"] == "ok" and kind == "accept":
-                job.accepts.append((by, op["at"]))
+                if kind in ("accept", "reject"):
+                    delivery.finished = op["at"]
+            elif op["type"] == "ok":
+                deleted = offset < self._starts[op["log"]]
+                if op["at"] >= delivery.lock_end and (deleted or not self._direct.get(by, True)):
+                    job.late.append((delivery, kind, op["at"]))
+                else:
+                    job.confirm(delivery, kind, op["at"])
             elif op["type"] == "fail":
+                delivery.finished = ENDLESS
                 again = any(each.by == by for each in job.deliveries if each is not delivery)
                 refused.append(op["at"] < delivery.lock_end and not again)
         if refused and all(refused):
@@ -207,9 +235,15 @@ class QueueChecker:
     def check(self, final: Mapping[str, FinalLog]) -> None:
         """Compare the jobs with the final logs."""
         for (log, offset), job in self._jobs.items():
+            ends = []
+            for delivery, kind, at in job.late:
+                if (by := job.finished_by(delivery, at)) is None:
+                    job.confirm(delivery, kind, at)
+                elif kind == "accept":
+                    ends.append((by, at))
             for one, other in combinations(sorted(job.deliveries, key=lambda each: (each.attempts, each.at)), 2):
                 self._pair(f"{log} at {offset}", one, other)
-            self._finished(f"{log} at {offset}", job)
+            self._finished(f"{log} at {offset}", job, [*job.accepts, *ends])
         for log in self._logs:
             for offset in range(final[log].end):  # also those that were finished and deleted
                 job = self._jobs[log, offset]
@@ -232,13 +266,14 @@ class QueueChecker:
         if one.attempts == other.attempts or other.at < one.began:
             self._verdict.add("attempts-back", fatal, words)
 
-    def _finished(self, place: str, job: Job) -> None:
-        for by, confirmed in job.accepts:
+    def _finished(self, place: str, job: Job, ends: list[tuple[str, float]]) -> None:
+        """`ends` has who finished the job, and until when."""
+        for by, confirmed in ends:
             attempts = max(each.attempts for each in job.deliveries if each.by == by and each.began <= confirmed)
             for each in job.deliveries:
                 if each.began > confirmed or (each.by != by and each.attempts > attempts):
                     fatal = each.held or not self._may_lose_locks(each.by, confirmed, each.at)
-                    self._verdict.add("revived-job", fatal, f"{place}: {by} accepted it until {confirmed}, then {each}")
+                    self._verdict.add("revived-job", fatal, f"{place}: {by} finished it until {confirmed}, then {each}")
         for attempts in job.letters:
             tried = len(job.deliveries) >= ATTEMPTS - 1  # a member may have died before it wrote one down
             if job.accepts or not (job.rejected or (attempts >= ATTEMPTS and tried)):

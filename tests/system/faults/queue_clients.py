@@ -16,6 +16,7 @@ import random
 import time
 from collections import Counter, defaultdict
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Literal
 
 from redbroker import Job, RedBroker, Retry
@@ -144,6 +145,7 @@ class EngineMember:
         self.place, self.engine, self.topic = place, engine, topic
         self.name = f"{place.name}-{new_id()}"
         self.handling: set[asyncio.Task[None]] = set()
+        self.starts: dict[int, int] = defaultdict(int)
         self.reader = ShareReader(
             engine.shares, engine.log, JOBS, self.name, lambda: ShareRules.of(self.settings), engine.dead_letters.copy,
             keep=True,
@@ -170,40 +172,41 @@ class EngineMember:
                 self.place.history.add(
                     "acquire", "ok", log=self.place.log(number), began=began, until=began + LOCK_S, jobs=jobs
                 )
-                self._handle(number, delivery.ranges, values)
+                self._handle(number, delivery.ranges, values, began + LOCK_S)
         if not any(isinstance(each, KafkaError) or each.ranges for each in results):
             await self.reader.wait(partitions, 1.0)
 
-    def _handle(self, number: int, ranges: Sequence[AcquiredRange], values: dict[int, str]) -> None:
+    def _handle(self, number: int, ranges: Sequence[AcquiredRange], values: dict[int, str], until: float) -> None:
         share = self.engine.shares.of(self.topic, number, JOBS)
         for each in ranges:
             jobs = offsets_of([each])
             together = random.random() < 0.5 and not any(is_poison(values[offset]) for offset, _ in jobs)
             for some in [jobs] if together else [[job] for job in jobs]:
-                task = asyncio.create_task(self._one(share, some, is_poison(values[some[0][0]])))
+                task = asyncio.create_task(self._one(share, some, is_poison(values[some[0][0]]), until))
                 self.handling.add(task)
                 task.add_done_callback(self.handling.discard)
 
-    async def _one(self, share: SharePartition, jobs: Jobs, poison: bool) -> None:
-        """Handle neighbouring jobs in one of several ways."""
+    async def _one(self, share: SharePartition, jobs: Jobs, poison: bool, until: float) -> None:
+        """Handle neighbouring jobs in one of several ways. They are locked at least until `until`."""
+        say = partial(self._say, share, jobs, until)
         chance = random.random()
         await asyncio.sleep(random.uniform(0, 0.1))
         if poison or chance < 0.1:
             if random.random() < 0.7:
-                await self._say(share, "release", jobs, random.choice((0, 500, 2_000)))
+                await say("release", random.choice((0, 500, 2_000)))
         elif chance < 0.13:
-            await self._say(share, "reject", jobs)
+            await say("reject")
         elif chance < 0.16:  # too late, if another member wants them
             await asyncio.sleep(LOCK_S * random.uniform(0.9, 1.5))
-            await self._say(share, "accept", jobs)
+            await say("accept")
         else:
             for _ in range(random.randint(1, 4) if chance < 0.2 else 0):
                 await asyncio.sleep(LOCK_S * 0.6)
-                if not await self._say(share, "renew", jobs):
+                if not await say("renew"):
                     return
-            await self._say(share, "accept", jobs)
+            await say("accept")
 
-    async def _say(self, share: SharePartition, kind: Kind, jobs: Jobs, delay_ms: int = 0) -> bool:
+    async def _say(self, share: SharePartition, jobs: Jobs, until: float, kind: Kind, delay_ms: int = 0) -> bool:
         """Acknowledge, until there is an answer. Returns whether the member held the jobs.
 
         A release is not repeated: the member could have acquired the jobs again meanwhile.
@@ -215,6 +218,8 @@ class EngineMember:
         while True:
             try:
                 lost = await share.acknowledge(self.name, limits, [said])
+                if not lost and time.monotonic() >= until:
+                    await self._note_deletions(share.topic_partition[1])
             except KafkaError as error:
                 if time.monotonic() > deadline or not error.retriable or kind == "release":
                     self.place.history.add("acknowledge", "info", **words, error=str(error))
@@ -225,6 +230,13 @@ class EngineMember:
             answer = "ok" if not lost else "info" if repeated else "fail"
             self.place.history.add("acknowledge", answer, **words)
             return not lost
+
+    async def _note_deletions(self, number: int) -> None:
+        """Write down where the log starts now: the engine confirms each acknowledgement of a deleted job."""
+        start = (await bounds_of(self.engine, self.topic, number)).log_start_offset
+        if start > self.starts[number]:
+            self.starts[number] = start
+            self.place.history.add("delete", "ok", log=self.place.log(number), start=start)
 
 
 def offsets_of(ranges: Sequence[AcquiredRange]) -> Jobs:
@@ -250,11 +262,17 @@ async def finished(engine: Engine, topic: Topic) -> bool:
     return all(state.first_offset == end and not waiting for state, end, waiting in found)
 
 
-async def state_of(engine: Engine, topic: Topic, number: int) -> tuple[ShareState, int, int]:
-    """How far the group has read a partition, the log end, and how many delayed jobs wait."""
+async def bounds_of(engine: Engine, topic: Topic, number: int) -> Bounds:
+    """Where a partition starts and ends."""
     [bounds] = await engine.log.bounds([(topic, number)])
     if not isinstance(bounds, Bounds):
         raise bounds
+    return bounds
+
+
+async def state_of(engine: Engine, topic: Topic, number: int) -> tuple[ShareState, int, int]:
+    """How far the group has read a partition, the log end, and how many delayed jobs wait."""
+    bounds = await bounds_of(engine, topic, number)
     state = await engine.shares.of(topic, number, JOBS).describe()
     return state, bounds.log_end_offset, await engine.delayed.count(topic, number)
 
