@@ -208,6 +208,7 @@ def test_without_faults_no_group_stands_still_and_no_process_logs_an_error() -> 
     member = reader("r", "subscribe", group="g")
     records = [sent(0, 1), polled(straight(0, 0)), polled(straight(1, 1)) | {"at": 60.0}, *final(straight(0, 1))]
     lines = [op("log", "info", "w", level=level, text="trouble 7") for level in ("warning", "error")]
+    lines.insert(0, op("log", "info", "w", level="error", text="a job failed: OnPurpose"))
     assert named([member, *records, *lines]).valid
     verdict = named([member, *records, *lines], Policy(faultless=True))
     assert verdict.fatal() == {"stalled-group": 1, "logged-error": 1}

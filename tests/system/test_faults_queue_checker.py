@@ -148,6 +148,35 @@ CASES: dict[str, tuple[str, Ops]] = {
     "a valid lock does not count": (
         "refused-job", in_order(acquired("ann", 1), said("accept", "ann", 2, answer="fail"), final()),
     ),
+    "a valid lock does not count, and the member has released the job before": (
+        "refused-job",
+        in_order(acquired("ann", 1), said("release", "ann", 2), acquired("ann", 3, attempts=2),
+                 said("accept", "ann", 4, attempts=2, answer="fail"), final()),
+    ),
+    "a valid lock does not count, and an earlier lock of the member has ended": (
+        "refused-job", in_order(tried("ann", 1, 2), said("accept", "ann", 21, attempts=2, answer="fail"), final()),
+    ),
+    "a member that had its job twice accepts it, and another one gets it": (
+        "revived-job",
+        in_order(tried("ann", 1, 2), said("accept", "ann", 21), acquired("ben", 22, attempts=3, began=0), final()),
+    ),
+    "an accepted job comes back long after a failover": (
+        "revived-job", in_order(fault("kill-master", 2, 5), handled("ann", 20), acquired("ben", 30), final()),
+    ),
+    "a delayed job is delivered, and then lost without being deleted": (
+        "lost-write", in_order(delayed(0, 1, due=2), handled("ann", 3), final(0)),
+    ),
+    "a job is late, and only a member was killed": (
+        "late-job", in_order(delayed(0, 1, due=9), fault("kill-member", 9, 29, "ben"), handled("ann", 30), final()),
+    ),
+    "a job is late, and the faults were before its time and after its delivery": (
+        "late-job",
+        in_order(delayed(0, 1, due=9), fault("kill-replica", 2, 5), handled("ann", 30), fault("kill-replica", 40, 45),
+                 final()),
+    ),
+    "a job is early during a fault": (
+        "early-job", in_order(delayed(0, 1, due=9), fault("kill-master", 2, 20), handled("ann", 8), final()),
+    ),
     "a letter of a job with attempts left": (
         "needless-letter", in_order(acquired("ann", 1), said("release", "ann", 2), final(), letter(1)),
     ),
@@ -174,13 +203,6 @@ CASES: dict[str, tuple[str, Ops]] = {
     "a key is never free": (
         "refused-key",
         in_order(delayed(0, 1, 2, "k"), handled("ann", 3), delayed(1, 5, 6, "k", "fail"), final()),
-    ),
-    "a member stops reading": (
-        "idle-member",
-        in_order(
-            op("quiet", "ok", "nemesis", 1), *(handled("ann", 2 + number / 100, number) for number in range(300)),
-            op("ended", "ok", "nemesis", 9, codes={}), final(0),
-        ),
     ),
 }  # fmt: skip
 
@@ -243,6 +265,38 @@ GOOD: dict[str, Ops] = {
 def test_a_good_history_has_no_anomaly(case: str) -> None:
     verdict = check([*OPEN, *GOOD[case]])
     assert not verdict.findings, verdict.findings
+
+
+@pytest.mark.parametrize(("closed_at", "idle"), [(None, 2), (0.5, 1), (8, 2)])
+def test_an_idle_member_is_excused_only_if_it_left_before_the_faults_ended(closed_at: float | None, idle: int) -> None:
+    history = in_order(
+        op("quiet", "ok", "nemesis", 1), *(handled("ann", 2 + number / 100, number) for number in range(300)),
+        [op("close", "ok", "ben", closed_at)] if closed_at else [], op("ended", "ok", "nemesis", 9, codes={}), final(0),
+    )  # fmt: skip
+    assert check([*OPEN, *history]).fatal() == {"idle-member": idle}
+
+
+@pytest.mark.parametrize(
+    "broken",
+    [
+        fault("pause-member", 20, 25, "cai"),
+        fault("kill-member", 20, 25, "cai"),
+        fault("kill-replica", 20, 25),
+        fault("update-app", 20, 25),
+        fault("kill-master", 1, 5),
+        fault("kill-master", 40, 45),
+    ],
+    ids=lambda ops: f"{ops[0]['name']} at {ops[0]['at']}",
+)
+def test_a_fault_excuses_nothing_if_it_cannot_have_lost_the_lock(broken: Ops) -> None:
+    for name, second in {
+        "shared-job": acquired("ben", 22, attempts=2),
+        "attempts-back": acquired("ben", 25),
+        "refused-job": said("accept", "ann", 22, answer="fail"),
+        "revived-job": [*said("accept", "ann", 22), acquired("ben", 23, attempts=2)],
+        "needless-letter": letter(1),
+    }.items():
+        assert name in check([*OPEN, *in_order(broken, acquired("ann", 21), second, final())]).fatal()
 
 
 NOT_FINISHED: dict[str, Ops] = {

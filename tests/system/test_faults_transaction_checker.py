@@ -119,6 +119,10 @@ CASES: dict[str, tuple[str, Ops]] = {
     ),
     "the last stable offset goes back": ("stable-offset-back", [stable(1, 5), stable(2, 4)]),
     "a transaction is open for ever": ("open-too-long", [stable(at, 5) for at in range(40)]),
+    "it is open for too long, before and after a time without Redis": (
+        "open-too-long",
+        [stable(at, 5) for at in (*range(20), *range(60, 80))],
+    ),
     "a chain commits offsets without its records": (
         "lost-committed",
         [*WRITTEN, *chained(0, 1, 0), *chained(2, 1, 1), *outputs(0), committed(3)],

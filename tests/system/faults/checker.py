@@ -218,9 +218,8 @@ class Checker:
             for value, given in zip(values, offsets, strict=True):
                 # For a duplicate batch, clients may report no offset.
                 unknown = given is None or given < 0
-                offset = log.where.get(value, log.start) if unknown else given
-                deleted = unknown and self.queue.was_delivered(value)
-                if value not in log.where and offset >= log.start and not deleted:
+                offset = log.where.get(value, self.queue.offset_of(value, log.start)) if unknown else given
+                if value not in log.where and offset >= log.start:
                     lost = log.complete or offset <= highest
                     self.verdict.add(
                         "lost-write" if lost else "unseen",

@@ -62,6 +62,8 @@ class Delivery:
     attempts: int
     asked: float = ENDLESS
     """When the member sent its last acknowledgement."""
+    answered: float = ENDLESS
+    """When that one was confirmed or refused."""
     ended: float = ENDLESS
     """When the member sent one that ends the lock, or died."""
     finished: float = ENDLESS
@@ -198,6 +200,7 @@ class QueueChecker:
         for offset, attempts in op["jobs"]:
             job = self._jobs[op["log"], offset]
             delivery = next(each for each in reversed(job.deliveries) if (each.by, each.attempts) == (by, attempts))
+            delivery.answered = op["at"] if op["type"] in ("ok", "fail") else ENDLESS
             if op["type"] == "invoke":
                 delivery.asked = op["at"]
                 job.perhaps |= kind == "accept"
@@ -214,7 +217,8 @@ class QueueChecker:
                     job.confirm(delivery, kind, op["at"])
             elif op["type"] == "fail":
                 delivery.finished = ENDLESS
-                again = any(each.by == by for each in job.deliveries if each is not delivery)
+                own = [each for each in job.deliveries if each.by == by and each is not delivery]
+                again = any(each.asked <= op["at"] and each.answered > delivery.began for each in own)
                 refused.append(op["at"] < delivery.lock_end and not again)
         if refused and all(refused):
             fatal = not self._may_lose_locks(by, op["at"] - LATE_S, op["at"])
@@ -281,9 +285,9 @@ class QueueChecker:
                 fatal = not any(self._may_lose_locks(each.by, min(at), max(at) + LATE_S) for each in job.deliveries)
                 self._verdict.add("needless-letter", fatal, f"{place}: after {attempts} attempts: {job}")
 
-    def was_delivered(self, value: str) -> bool:
-        """Whether a member got this value. If it is finished, it can be deleted."""
-        return value in self._places
+    def offset_of(self, value: str, otherwise: int) -> int:
+        """Where a member got this value. The log may not have it any more."""
+        return self._places[value][1] if value in self._places else otherwise
 
     def _times(self) -> None:
         for value in self._delayed.keys() & self._places.keys():
