@@ -74,6 +74,11 @@ class Input:
         """Whether the next records of the log can be done already, so that those that are here must wait."""
         return False
 
+    @property
+    def held_ms(self) -> float:
+        """See `StreamTime`."""
+        return math.inf
+
     def time_ms(self, record: ConsumerRecord) -> int:
         """The time of a record. It is -1 if the record is wrong: then it comes next, and fails."""
         if self.source.timestamp is None:
@@ -166,6 +171,11 @@ class Inputs:
     def first_ms(self) -> float:
         """The time of the next record; infinite if there is none."""
         return min((each.first_ms() for each in self.by_topic.values() if len(each)), default=math.inf)
+
+    @property
+    def held_ms(self) -> float:
+        """See `StreamTime`."""
+        return min(each.held_ms for each in self.by_topic.values()) if self._awaited else math.inf
 
     @property
     def latest_ms(self) -> int:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import chain
+from itertools import accumulate, chain
 from typing import TYPE_CHECKING, Any
 
 from redbroker.engine.log.compression import AutoCompression, compressed_batch
@@ -53,10 +53,14 @@ class Outputs:
         """How many records that are, and the size of their values."""
         self._producer_id = int(fields["producer"])
         self._sequences: dict[TopicPartition, int] = {}
+        self._latest_ms: dict[str, int] = {}  # by internal topic
         for name, value in fields.items():
             if name.startswith("out "):
                 _, topic, number = name.split(" ")
                 self._sequences[TopicPartition(topic, int(number))] = int(value)
+            elif name.startswith("latest "):
+                self._latest_ms[name.removeprefix("latest ")] = int(value)
+        self._accepted_ms = dict(self._latest_ms)
         self._records: defaultdict[TopicPartition, list[tuple[Any, ...]]] = defaultdict(list)
         self._accepted: dict[TopicPartition, int] = {}
         self._compression: defaultdict[TopicPartition, AutoCompression] = defaultdict(AutoCompression)
@@ -95,6 +99,12 @@ class Outputs:
         self._partitioners[topic] = size, choose
         return choose
 
+    def in_order(self, topic: str, now_ms: Sequence[int]) -> list[int]:
+        """The stream times of the next records for an internal topic, raised so that they never go back."""
+        places_ms = list(accumulate(now_ms, max, initial=self._latest_ms.get(topic, -1)))
+        self._latest_ms[topic] = places_ms[-1]
+        return places_ms[1:]
+
     def add(
         self, topic: str, partitions: Iterable[TopicPartition], keys: Sequence[bytes | None],
         values: Sequence[bytes | None], times_ms: Sequence[int], headers: Sequence[Headers],
@@ -120,8 +130,10 @@ class Outputs:
 
     def accept(self) -> None:
         self._accepted = {partition: len(records) for partition, records in self._records.items()}
+        self._accepted_ms = dict(self._latest_ms)
 
     def roll_back(self) -> None:
+        self._latest_ms = dict(self._accepted_ms)
         for partition, records in self._records.items():
             del records[self._accepted.get(partition, 0) :]
 
@@ -143,6 +155,8 @@ class Outputs:
             self._sequences[partition] = sequence
             fields += f"out {partition.topic} {partition.partition}", sequence
         if entries:
+            for topic, time_ms in self._latest_ms.items():
+                fields += f"latest {topic}", time_ms
             changes.add("HSET", self._keys.task, fields, step=2)
             changes.add("RPUSH", self._keys.outbox, entries)
         self.entries = entries

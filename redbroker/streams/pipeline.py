@@ -36,14 +36,18 @@ class Pipeline:
         self._delays: dict[Operator, int] = {}  # how far its records can be behind the stream time
         self.sinks: dict[str, int] = {}
         built = {}
+        delayed: set[Operator] = set()  # their records come after later ones, and no store has seen that order
         for node in subtopology.nodes:
             operator = built[node] = node.make(task)
             before = [built[parent] for parent in node.parents]
             for parent, port in zip(before, node.ports, strict=False):
                 parent.next.append(_counted(getattr(operator, port), node.name, task))
             self._delays[operator] = max((self._delays[each] + each.delay_ms for each in before), default=0)
+            if operator.delay_ms or (not node.stores and not delayed.isdisjoint(before)):
+                delayed.add(operator)
             if isinstance(operator, Sink) and operator.internal and node.topic is not None:
                 self.sinks[node.topic] = self._delays[operator]
+                operator.keeps_order = operator not in delayed
         self.sources = {source.topic: built[source.node] for source in subtopology.sources}
         self.mixed = Mixed.find(subtopology, built, task.counts)
         self.idle_ms = min((node.idle_ms for node in subtopology.nodes if node.idle_ms is not None), default=math.inf)

@@ -16,12 +16,13 @@ import math
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Sequence
+from heapq import heappop, heappush
 from itertools import chain
 from typing import TYPE_CHECKING
 
 from redbroker.streams.ahead import size_of
 from redbroker.streams.inputs import WAITING_MAX, Input
-from redbroker.streams.stream_time import NOW
+from redbroker.streams.stream_time import NOW, own_ms
 
 if TYPE_CHECKING:
     from redbroker.streams.operator import Operator
@@ -39,8 +40,8 @@ class SortedInput(Input):
     """An internal topic of a task. Its records are taken in the order of time."""
 
     __slots__ = (
-        "_done", "_end", "_entries", "_first", "_is_sorted", "_nbytes", "_reached_ms", "_repeated", "_since_first",
-        "_start", "_taken",
+        "_done", "_end", "_entries", "_first", "_held", "_is_sorted", "_nbytes", "_reached_ms", "_repeated",
+        "_since_first", "_start", "_taken",
     )  # fmt: skip
 
     def __init__(
@@ -52,6 +53,7 @@ class SortedInput(Input):
         self._is_sorted = True
         self._nbytes = 0  # of the values in `_entries`
         self._taken: deque[Entry] = deque()  # and not processed yet
+        self._held: list[tuple[int, tuple[int, int]]] = []  # a heap: own time and place of those behind a later one
         time_ms, last, until = map(int, order.split()[:3]) if order else (-1, -1, -1)
         self._done = time_ms, last
         self._reached_ms = time_ms  # of the last record taken
@@ -70,8 +72,14 @@ class SortedInput(Input):
     def repeats(self) -> bool:
         return self._end < self._repeated
 
+    @property
+    def held_ms(self) -> float:
+        while self._held and self._held[0][1] <= self._done:
+            heappop(self._held)
+        return self._held[0][0] if self._held else math.inf
+
     def time_ms(self, record: ConsumerRecord) -> int:
-        """The stream time that the sender had."""
+        """The stream time that the sender had; see `NOW`."""
         return record.timestamp_ms if not record.headers else int(dict(record.headers).get(NOW) or record.timestamp_ms)
 
     def add(self, records: Sequence[ConsumerRecord]) -> None:
@@ -86,7 +94,11 @@ class SortedInput(Input):
         else:
             self._end = records[-1].offset + 1
         self._nbytes += size_of(each.value for each in records)
-        self._entries += [(max(time_ms(each), reached_ms), each.offset, each) for each in records]
+        entries = [(max(time_ms(each), reached_ms), each.offset, each) for each in records]
+        for place_ms, offset, each in entries:
+            if len(each.headers) > 1 and each.headers[-2][0] == NOW:
+                heappush(self._held, (own_ms(each.timestamp_ms, each.headers), (place_ms, offset)))
+        self._entries += entries
         self._entries.sort()
 
     def first_ms(self) -> int:
@@ -159,7 +171,7 @@ class SortedInput(Input):
         time_ms, last = self._done
         until = max(self._end, self._repeated)
         for reached_ms, offset, record in chain(self._taken, self._entries):
-            if reached_ms > time_ms:
+            if reached_ms > self._reached_ms:
                 break
             if (self.time_ms(record), offset) <= self._done:
                 until = min(until, offset)

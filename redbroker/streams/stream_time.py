@@ -24,10 +24,14 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from redbroker.streams.records import Headers
 
-__all__ = ["NOW", "Limit", "StreamTime", "without_time"]
+__all__ = ["NOW", "Limit", "StreamTime", "own_ms", "with_time", "without_time"]
 
 NOW = "rb-now"
-"""The header in which an internal topic has the stream time of a record. Missing if it is the record's timestamp."""
+"""The header in which an internal topic has the stream time of a record. Missing if it is the record's timestamp.
+
+The reader sorts by it. A record that must not pass an earlier one of its sender has it twice: first with its own time,
+which decides whether it is late, then with the time of that earlier record.
+"""
 
 
 class Limit(NamedTuple):
@@ -51,6 +55,7 @@ class StreamTime:
     now_ms     everything that is due up to this time is done. It never goes back
     seen_ms    the largest time of a record, of this task or of one upstream
     limit_ms   all records before this time have arrived, as far as the tasks upstream know. Infinite without them
+    held_ms    the earliest own time of the records that wait behind a later one. Nothing after it is due before them
     """
 
     def __init__(self, fields: Mapping[str, bytes], *, internal: bool) -> None:
@@ -58,6 +63,7 @@ class StreamTime:
         self.now_ms = int(fields.get("time", -1))
         self.seen_ms = int(fields.get("seen", -1))
         self.limit_ms = self.now_ms if internal else math.inf
+        self.held_ms = math.inf
         self._arrived_ms = self._seen_at_ms = 0  # the clock at the last records, and when `seen_ms` was right
         self.sent_ms = -1  # the largest stream time of a task upstream
         self._next: Limit | None = None
@@ -76,7 +82,7 @@ class StreamTime:
         """
         done_ms, found = self.now_ms, []
         for time_ms, each in zip(times_ms, headers, strict=True):
-            now_ms = time_ms if not each else int(dict(each).get(NOW) or time_ms)
+            now_ms = time_ms if not each else own_ms(time_ms, each)
             if now_ms > done_ms:
                 done_ms = max(done_ms, self.due_at(now_ms))
             found.append(max(done_ms, now_ms))
@@ -85,7 +91,7 @@ class StreamTime:
 
     def due_at(self, now_ms: int) -> int:
         """Up to which time everything is due before a record with this stream time."""
-        return now_ms if now_ms <= self.limit_ms else int(self.limit_ms)
+        return now_ms if self.held_ms >= now_ms <= self.limit_ms else int(min(self.limit_ms, self.held_ms))
 
     # --- idle inputs ---------------------------------------------------------------------------------------------
 
@@ -141,8 +147,23 @@ class StreamTime:
         `seen_ms` can be later than this record: earlier versions did not process records in the order of time.
         """
         self.seen_ms = max(self.seen_ms, int(min(self.sent_ms, self.limit_ms, first_ms)))
-        self.now_ms = max(self.now_ms, int(min(self.seen_ms, self.limit_ms, first_ms)))
+        self.now_ms = max(self.now_ms, self.due_at(int(min(self.seen_ms, first_ms))))
         return self.now_ms
+
+
+def own_ms(time_ms: int, headers: Headers) -> int:
+    """The stream time that the sender had at a record of an internal topic, whose timestamp is `time_ms`."""
+    for name, value in headers:
+        if name == NOW and value:
+            return int(value)
+    return time_ms
+
+
+def with_time(headers: Headers, time_ms: int, now_ms: int, place_ms: int) -> Headers:
+    """The headers of a record in an internal topic. `place_ms`: by which the reader sorts it."""
+    if now_ms < place_ms:
+        return (*headers, (NOW, b"%d" % now_ms), (NOW, b"%d" % place_ms))
+    return headers if now_ms == time_ms else (*headers, (NOW, b"%d" % now_ms))
 
 
 def without_time(headers: Sequence[Headers]) -> Sequence[Headers]:

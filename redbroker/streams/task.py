@@ -350,8 +350,12 @@ class Task:
             async with timeout(BLOCKED_S):
                 await self._arrived.wait()
 
-    def _advance_time(self) -> int:
+    def _read_limits(self) -> None:
         self.time.read(self._read_to)
+        self.time.held_ms = self.inputs.held_ms
+
+    def _advance_time(self) -> int:
+        self._read_limits()
         return self.time.advance(self.inputs.first_ms if self.awaited else math.inf)
 
     @property
@@ -374,7 +378,7 @@ class Task:
 
     def _next_runs(self, most: int) -> Sequence[Run]:
         """The next records: of one topic, or of all if they can be processed together."""
-        self.time.read(self._read_to)
+        self._read_limits()
         if self.ahead.is_too_large and self.time.now_ms < self._clock.now_ms() - LIVE_MS:
             return []
         if self._pipeline.mixed is not None:

@@ -2,7 +2,8 @@
 
 Each case draws a topology and records of several partitions, and then what must not matter: how fast each partition is,
 how many records are there when the app starts, and when its processes start, stop and crash. The results are those of a
-few lines of Python, which go over all records in the order of time.
+few lines of Python, which go over all records in the order of time. Live records count as they arrive, so of
+them, only what does not depend on that order is compared.
 
 For many more cases: pytest --hypothesis-profile=long tests/streams/test_inputs_model.py
 """
@@ -10,10 +11,12 @@ For many more cases: pytest --hypothesis-profile=long tests/streams/test_inputs_
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Sequence
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -32,6 +35,8 @@ from redbroker.streams import ahead, task
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.stream_models import END, FLOWS, WITHIN_MS, Event
 from tests.support.streams import until_settled
+from tests.support.virtual_time import VirtualLoop
+from tests.system.faults.stream_clients import keyed, read
 
 LAST_MS = 1_000_000_000
 Results = Counter[Any]
@@ -96,23 +101,13 @@ class Delayed:
 class Processes:
     """The processes of one app, which share a storage."""
 
-    def __init__(self, connection: MemoryConnection, case: Case) -> None:
-        self._connection, self._case = connection, case
+    def __init__(self, connection: MemoryConnection, declare: Callable[[RedBroker], None]) -> None:
+        self._connection, self._declare = connection, declare
         self.running: list[tuple[RedBroker, AsyncExitStack]] = []
 
     async def start(self) -> None:
-        app, case = RedBroker(self._connection, application_id="app"), self._case
-
-        async def slowly(value: list[Any]) -> Any:
-            await asyncio.sleep(case.slow[value[2]] / 1000)
-            return value[:2]
-
-        def stream(topic: str) -> Any:
-            """Each topic has its own tasks. If a task reads several, the order of arrival counts for live records."""
-            records = app.stream(topic, partitions=case.partitions).map_async(slowly)
-            return records.select_key(lambda value: value[0]).repartition()
-
-        FLOWS[case.topology][0](app, stream).to("out")
+        app = RedBroker(self._connection, application_id="app")
+        self._declare(app)
         stack = AsyncExitStack()
         await stack.enter_async_context(app)
         self.running.append((app, stack))
@@ -143,6 +138,19 @@ async def nothing(**options: Any) -> None:
     """A process that crashes commits nothing."""
 
 
+def declare_case(case: Case, app: RedBroker) -> None:
+    async def slowly(value: list[Any]) -> Any:
+        await asyncio.sleep(case.slow[value[2]] / 1000)
+        return value[:2]
+
+    def stream(topic: str) -> Any:
+        """Each topic has its own tasks. If a task reads several, the order of arrival counts for live records."""
+        records = app.stream(topic, partitions=case.partitions).map_async(slowly)
+        return records.select_key(lambda value: value[0]).repartition()
+
+    FLOWS[case.topology][0](app, stream).to("out")
+
+
 async def results(case: Case) -> Results:
     """What an app puts out that runs as the case says."""
     async with MemoryConnection(Clock(), Settings()) as connection:
@@ -161,7 +169,7 @@ async def results(case: Case) -> Results:
         if case.delay_ms:
             connection.engine.storage = Delayed(connection.engine.storage, case.delay_ms, "call", "run_acked")
             connection.engine.log = Delayed(log, case.delay_ms, "append", "bounds")
-        processes = Processes(connection, case)
+        processes = Processes(connection, partial(declare_case, case))
         try:
             await processes.start()
             for place, event in enumerate(case.events):
@@ -188,13 +196,67 @@ async def results(case: Case) -> Results:
 def test_results_are_those_of_all_records_in_the_order_of_time(case: Case) -> None:
     ends = [Event(LAST_MS, topic, partition, END) for topic in "ab" for partition in range(case.partitions)]
     expected = Counter(orjson.dumps(each).decode() for each in FLOWS[case.topology][1]([*case.events, *ends]))
-    with pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch, asyncio.Runner(loop_factory=VirtualLoop) as runner:
         patch.setattr(ahead, "AHEAD_RECORDS", case.most)
         patch.setattr(task, "BUFFERED_RECORDS", case.most)
-        found = asyncio.run(results(case))
+        found = runner.run(results(case))
     assert without_end(found) == without_end(expected)
 
 
 def without_end(found: Results) -> Results:
     """The last records only end the time, so they have no certain order."""
     return Counter({each: count for each, count in found.items() if str(LAST_MS) not in each})
+
+
+# --- the changes of a row keep their order ---------------------------------------------------------------------------
+
+
+async def live_counts(seed: int) -> None:
+    """Live records of two partitions pass each other. The task behind their table is slow, and sorts what waits."""
+    dice, counted, sent = Random(seed), defaultdict[str, list[int]](list), Counter[str]()
+
+    async def slowly(key: str, count: int) -> int:
+        await asyncio.sleep(dice.choice([0, 0.3, 2]))
+        return count
+
+    def declare(app: RedBroker) -> None:
+        counts = app.stream("a", partitions=2).group_by(lambda value: value).count()
+        counts.to_stream().repartition().repartition().map_async(slowly).to("out")
+        counts.group_by(lambda key, count: key).aggregate(list, with_count, without_count, store="rows")
+
+    async with MemoryConnection(Clock(), Settings()) as connection:
+        processes = Processes(connection, declare)
+        try:
+            await processes.start()
+            topic = await connection.engine.topics.ensure("a")
+            for _ in range(12):
+                await asyncio.sleep(dice.choice([0.02, 0.1, 0.3]))
+                if dice.random() < 0.1:
+                    await getattr(processes, dice.choice(["start", "stop", "crash"]))()
+                partition, key = dice.randrange(2), dice.choice("xy")
+                batch = build_batch([Record(0, int(time.time() * 1000) - 400 * partition, None, orjson.dumps(key))])
+                await connection.engine.log.append([Append.of(topic, partition, batch)], acks=-1, timeout_ms=1000)
+                sent[key] += 1
+            await processes.settle()
+            rows = {key: row async for key, row in processes.running[0][0].query("rows").items()}
+            for key, record in keyed(await read(connection.engine, "out")):
+                counted[key].append(int(record.value or b""))
+        finally:
+            for _, stack in processes.running:
+                await stack.aclose()
+    assert counted == {key: list(range(1, count + 1)) for key, count in sent.items()}
+    assert rows == {key: [count] for key, count in sent.items()}
+
+
+def with_count(count: int, counts: list[int]) -> list[int]:
+    return [*counts, count]
+
+
+def without_count(count: int, counts: list[int]) -> list[int]:
+    return [each for each in counts if each != count]
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_the_changes_of_a_row_keep_their_order_if_live_records_do_not(seed: int) -> None:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(live_counts(seed))

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from redbroker.streams.inputs import Inputs
 from redbroker.streams.sorted_input import SortedInput
-from redbroker.streams.stream_time import StreamTime
+from redbroker.streams.stream_time import StreamTime, with_time
 from redbroker.streams.topology import Source
 from redbroker.types import ConsumerRecord
 
 NONE: Any = None
 SOURCE = Source("t", NONE, NONE, NONE, internal=True, awaited=True)
-STEPS = st.tuples(st.sampled_from(["read", "take", "commit", "restart"]), st.integers(1, 9))
+STEPS = st.tuples(st.sampled_from(["read", "take", "begin", "commit", "restart"]), st.integers(1, 9))
 
 
 class Reader:
@@ -23,6 +24,7 @@ class Reader:
 
     def __init__(self, log: list[ConsumerRecord], offset: int | None, order: str, done: frozenset[int]) -> None:
         self.log, self.position, self.done = log, offset or 0, set(done)
+        self.begun: Sequence[ConsumerRecord] = ()
         self.source, self.time = SortedInput(SOURCE, NONE, offset, order=order), StreamTime({}, internal=True)
         self.inputs = Inputs([self.source], lambda topic: self.position == len(log), self.time, lambda: 1_000_000)
 
@@ -31,17 +33,25 @@ class Reader:
             self.source.add(some)
             self.position += len(some)
 
-    def take(self, limit_ms: int) -> None:
-        """Process some records before a time."""
+    def begin(self, limit_ms: int) -> None:
+        """Begin to process some records before a time. More can arrive meanwhile, and the task can be closed."""
         self.time.limit_ms = limit_ms
-        if found := self.inputs.next(3):
-            for each in found[1]:
-                assert each.offset not in self.done
-                self.done.add(each.offset)
-            self.source.done(found[1])
+        if not self.begun and (found := self.inputs.next(3)):
+            self.begun = found[1]
+
+    def take(self, limit_ms: int) -> None:
+        """The same, and finish them."""
+        self.begin(limit_ms)
+        for each in self.begun:
+            assert each.offset not in self.done
+            self.done.add(each.offset)
+        if self.begun:
+            self.source.done(self.begun)
+        self.begun = ()
 
 
 @given(st.lists(st.integers(1, 9), min_size=1, max_size=12), st.lists(STEPS, max_size=30))
+@example([5, 7, 1], [("read", 2), ("take", 6), ("begin", 8), ("read", 1), ("commit", 1), ("restart", 1)])
 def test_each_record_is_processed_once(times_ms: list[int], steps: list[tuple[str, int]]) -> None:
     log = [ConsumerRecord("t", 0, place, time_ms, None, b"") for place, time_ms in enumerate(times_ms)]
     committed: tuple[int | None, str, frozenset[int]] = None, "", frozenset()
@@ -51,7 +61,7 @@ def test_each_record_is_processed_once(times_ms: list[int], steps: list[tuple[st
             committed = task.source.offset, task.source.order(), frozenset(task.done)
         elif step == "restart":
             task = Reader(log, *committed)
-        elif step in ("read", "take"):
+        elif step != "commit":
             getattr(task, step)(number)
     task.read(len(log))
     for _ in log:
@@ -85,3 +95,21 @@ def test_an_earlier_version_continues_at_the_offset_alone() -> None:
     again.read(5)
     again.take(100)
     assert again.done == set(range(5))
+
+
+def test_no_window_closes_while_one_of_its_records_waits_behind_a_later_one() -> None:
+    sent = [(5, 5), (3, 5), (4, 4)]  # own time, and place; the last record has another sender
+    log = [
+        ConsumerRecord("t", 0, offset, own, None, b"", with_time((), own, own, place))
+        for offset, (own, place) in enumerate(sent)
+    ]  # fmt: skip
+    task = Reader(log, None, "", frozenset())
+    task.read(3)
+    task.take(5)
+    assert task.done == {2}
+    task.time.limit_ms, task.time.held_ms = 9, task.inputs.held_ms
+    assert task.time.of_internal_records([4, 5, 3], [log[each].headers for each in (2, 0, 1)]) == [4, 5, 3]
+    assert task.time.advance() == 3
+    task.take(9)
+    task.time.held_ms = task.inputs.held_ms
+    assert task.time.advance() == 5

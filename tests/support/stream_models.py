@@ -128,6 +128,21 @@ def growing_windows(events: Sequence[Event]) -> Iterator[Any]:
     yield from (times_ms[:count] for count in range(1, len(times_ms) + 1))
 
 
+def regrouped(app: RedBroker, stream: Callable[[str], Any]) -> Any:
+    """Counts of a join, whose results without a partner come after later ones. Their group has only the last count."""
+    joined = stream("a").join(stream("b"), lambda one, two: one, within=WITHIN, grace=5 * WITHIN, how="left")
+    counts = joined.group_by_key().count()
+    rows = counts.group_by(lambda key, count: key).aggregate(
+        list, lambda count, row: [*row, count], lambda count, row: [each for each in row if each != count]
+    )
+    return rows.to_stream().filter(lambda key, row: key != END).map(lambda key, row: [key, *row])
+
+
+def last_counts(events: Sequence[Event]) -> Iterator[Any]:
+    counts = Counter(one[0] for one, _ in pairs("left")(events) if one[0] != END)
+    yield from ([key, count] for key, total in counts.items() for count in range(1, total + 1))
+
+
 FLOWS: dict[str, tuple[Flow, Model]] = {
     "inner join": (join("inner"), pairs("inner")),
     "left join": (join("left"), pairs("left")),
@@ -136,6 +151,7 @@ FLOWS: dict[str, tuple[Flow, Model]] = {
     "timers": (visits, pauses),
     "reduce": (lists, growing_lists),
     "windows, and again by another key": (windows, growing_windows),
+    "counts of a left join, grouped again": (regrouped, last_counts),
 }
 
 

@@ -11,7 +11,7 @@ from redbroker.errors import KafkaError
 from redbroker.streams.any_value import with_content_types
 from redbroker.streams.operator import Operator
 from redbroker.streams.serdes import SchemaSerde
-from redbroker.streams.stream_time import NOW
+from redbroker.streams.stream_time import with_time
 from redbroker.streams.windowed_key import WindowedSerde, key_of
 
 if TYPE_CHECKING:
@@ -29,8 +29,13 @@ CREATED_MAX = 1_000
 class Sink(Operator):
     """The end of a branch. The partition depends on the key, as for any producer. All windows of a key are in one.
 
-    In an `internal` topic, each record has its stream time: see `stream_time.py`.
+    In an `internal` topic, each record has its stream time: see `stream_time.py`. The reader sorts by it. But this time
+    can go back, for example with live records of several tasks, and a change of a row must not pass the one before.
+
+    keeps_order   the reader takes the records in the order in which they are sent. `Pipeline` decides it
     """
+
+    keeps_order = True
 
     def __init__(self, task: TaskContext, topic: str, key: Serde, value: Serde, *, internal: bool = False) -> None:
         super().__init__()
@@ -49,11 +54,10 @@ class Sink(Operator):
         headers_of = records.headers
         if not self.internal:
             headers_of = with_content_types(records.values, values, headers_of)
-        elif records.now_ms != records.times_ms:
-            headers_of = [
-                headers if now_ms == time_ms else (*headers, (NOW, b"%d" % now_ms))
-                for headers, now_ms, time_ms in zip(headers_of, records.now_ms, records.times_ms, strict=True)
-            ]
+        else:
+            places_ms = self._outputs.in_order(self.topic, records.now_ms) if self.keeps_order else records.now_ms
+            if not places_ms == records.now_ms == records.times_ms:
+                headers_of = list(map(with_time, headers_of, records.times_ms, records.now_ms, places_ms))
         self._outputs.add(self.topic, self.partitions(records, keys), keys, values, records.times_ms, headers_of)
 
     def partitions(self, records: Records, keys: Sequence[bytes | None]) -> Iterable[TopicPartition]:

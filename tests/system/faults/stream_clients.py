@@ -2,6 +2,7 @@
 
     orders ─┬─► copies                                         the same values in the same order
             └─► internal topic, by key ─┬─► counts             1, 2, 3 … for each key
+                                        │     └─► recounts     the same behind a second internal topic
                                         ├─► windows            the same for each key and second
                                         └─► finals, and late   together the last value of each closed window
 
@@ -32,7 +33,7 @@ from tests.support.streams import until_settled
 from tests.system.faults.history import History
 from tests.system.faults.place import COPIES, DELIVERY_S, EVENTS, ORDERS, RETRY_S, Place
 
-COUNTS, WINDOWS, FINALS, LATE = "counts", "windows", "finals", "late"
+COUNTS, RECOUNTS, WINDOWS, FINALS, LATE = "counts", "recounts", "windows", "finals", "late"
 KEYS = 50
 SECOND_MS = 1_000
 USERS, STEP_MS, BEFORE_MS = 50, 8_000, 1_800_000
@@ -43,12 +44,14 @@ READ_S = 30.0
 def orders_app(storage: str) -> RedBroker:
     """The app of all processes."""
     app = RedBroker(storage, application_id="faults", replicas=1, session_timeout_ms=6_000)
-    for name in (COPIES, COUNTS, WINDOWS, FINALS, LATE):
+    for name in (COPIES, COUNTS, RECOUNTS, WINDOWS, FINALS, LATE):
         app.topic(name, key=str, value=bytes if name in (COPIES, LATE) else int, partitions=4)
     orders = app.stream(ORDERS, key=bytes, value=bytes)
     orders.map(lambda value: value).to(COPIES)
     keyed = orders.select_key(lambda value: str(hash_of(value) % KEYS)).repartition().group_by_key()
-    keyed.count(store=COUNTS).to(COUNTS)
+    counts = keyed.count(store=COUNTS)
+    counts.to(COUNTS)
+    counts.to_stream().repartition(name=RECOUNTS).to(RECOUNTS)
     second = timedelta(milliseconds=SECOND_MS)
     keyed.windowed_by(tumbling(second, grace=timedelta(hours=1))).count(store=WINDOWS).to(WINDOWS)
     keyed.windowed_by(tumbling(second, grace=second), late=LATE).final().count(store=FINALS).to(FINALS)
@@ -118,7 +121,10 @@ async def finish_streams(storage: str) -> None:
 
 
 async def find_anomalies(engine: Engine, history: History, *, events: bool = True) -> None:
-    """Compare the outputs with the orders, and with the `events`. Each anomaly becomes a line of the history."""
+    """Compare the outputs with the orders, and with the `events`. Each anomaly becomes a line of the history.
+
+    A run with an earlier version has no events, and its recounts may be out of order.
+    """
 
     def anomaly(name: str, example: str) -> None:
         history.add("anomaly", "ok", name=name, example=example)
@@ -133,7 +139,7 @@ async def find_anomalies(engine: Engine, history: History, *, events: bool = Tru
             anomaly(kind, f"{COPIES}:{partition}: {lost.total()} lost, {more.total()} too many of {len(expected)}")
 
     totals: dict[str, Counter[str]] = {}
-    for name in (COUNTS, WINDOWS):
+    for name in (COUNTS, WINDOWS, *[RECOUNTS] * events):
         values = defaultdict[str, list[int]](list)
         for key, record in keyed(await read(engine, name)):
             values[key].append(int(record.value or b""))
@@ -142,8 +148,9 @@ async def find_anomalies(engine: Engine, history: History, *, events: bool = Tru
                 anomaly("stream-miscount", f"{name} of {key}: {some[:20]}")
         totals[name] = Counter({key: len(some) for key, some in values.items()})
     keys = Counter(str(hash_of(each.value or b"") % KEYS) for some in orders for each in some)
-    if totals[COUNTS] != keys:
-        anomaly("stream-miscount", f"{COUNTS}: {totals[COUNTS].total()} of {keys.total()}")
+    for name in sorted(totals.keys() - {WINDOWS}):
+        if totals[name] != keys:
+            anomaly("stream-miscount", f"{name}: {totals[name].total()} of {keys.total()}")
     if totals[WINDOWS].total() != keys.total():
         anomaly("stream-miscount", f"{WINDOWS}: {totals[WINDOWS].total()} of {keys.total()}")
 
