@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 import shutil
 import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 VERSION = "4.4.0"
@@ -68,6 +69,9 @@ def _maven(folder: Path, *words: str) -> str | None:
 def java(folder: Path, *words: str, memory_mb: int = 256, urls: str = "") -> list[str]:
     """Return the command line for a class, or a source file, with Kafka's classes. It may get tokens from `urls`."""
     classes = f"{folder}/lib/*:{folder}/tests/*"
+    if words[0].endswith(".java"):
+        source = Path(words[0])
+        classes, words = f"{_compiled(folder, source)}:{classes}", (source.stem, *words[1:])
     return [
         *("java", f"-Xmx{memory_mb}m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", classes),
         f"-Dlog4j2.configurationFile={folder}/log4j2.properties",
@@ -76,12 +80,24 @@ def java(folder: Path, *words: str, memory_mb: int = 256, urls: str = "") -> lis
     ]
 
 
+def _compiled(folder: Path, source: Path) -> Path:
+    """Return the folder with the classes of a file. Java would compile it at each start, within the time limits."""
+    classes = folder / f"classes-{hashlib.sha256(source.read_bytes()).hexdigest()[:16]}"
+    if not classes.exists():
+        with tempfile.TemporaryDirectory(dir=folder) as new:
+            words = java(folder, "com.sun.tools.javac.Main", "-proc:none", "-d", f"{new}/classes", str(source))
+            subprocess.run(words, timeout=OUTPUT_S, check=True)
+            with contextlib.suppress(OSError):  # another process was faster
+                Path(new, "classes").rename(classes)
+    return classes
+
+
 def tool(folder: Path, name: str, *words: str) -> subprocess.CompletedProcess[str]:
     """Run one of Kafka's commands, such as `org.apache.kafka.tools.AclCommand`."""
     return subprocess.run(java(folder, name, *words), capture_output=True, text=True, timeout=60, check=False)
 
 
-@contextmanager
+@contextlib.contextmanager
 def running(folder: Path, log: Path, *words: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run a Java program that appends its output to `log`, and kill it at the end."""
     with log.open("ab") as output:
