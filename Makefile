@@ -34,7 +34,8 @@ LOWEST := $(addprefix tests/, \
 lowest: .venv/.lowest ## run a part of the tests with the lowest version of each dependency; ARGS=tests: all of them
 	@.venv/lowest/bin/python -m pytest -n 4 --dist worksteal $(or $(ARGS),$(LOWEST))
 
-SDK := $(addprefix tests/, client streams schemas examples test_pytest_plugin.py test_timeouts.py clients/test_sdk_*.py)
+SDK := $(addprefix tests/, \
+	client streams schemas examples clients/test_sdk_*.py test_background.py test_pytest_plugin.py test_timeouts.py)
 
 newest: .venv/.newest ## run the tests of the SDK with the newest Python; NEWEST=PATH: if it is not on the PATH
 	@.venv/newest/bin/python -m pytest -n 4 --dist loadfile $(or $(ARGS),$(SDK))

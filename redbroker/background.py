@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Coroutine
 from typing import Any, TypeVar
 
-__all__ = ["Tasks", "first_of", "stop"]
+__all__ = ["Tasks", "first_of", "shielded", "stop"]
 
 T = TypeVar("T")
 
@@ -46,6 +46,16 @@ async def stop(*tasks: asyncio.Future[Any] | None) -> None:
         task.cancel()
     if given:
         await asyncio.wait(given)
+
+
+async def shielded(task: asyncio.Future[T]) -> T:
+    """Return the result of a task, or raise its error. A cancellation of the caller does not cancel the task.
+
+    From Python 3.14 on, `asyncio.shield` then logs a later error of the task, even if others handle it.
+    """
+    if not task.done():
+        await asyncio.wait((task,))
+    return task.result()
 
 
 async def first_of(*work: Awaitable[Any]) -> None:

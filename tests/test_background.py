@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from redbroker.background import Tasks, first_of
+from redbroker.background import Tasks, first_of, shielded, stop
 
 
 async def slow_to_stop(ended: list[str]) -> None:
@@ -36,3 +36,18 @@ async def test_first_of_raises_after_the_others_have_ended() -> None:
     with pytest.raises(LookupError):
         await first_of(slow_to_stop(ended), fail())
     assert ended == ["ended"]
+
+
+async def test_a_shielded_task_outlives_a_cancelled_caller_and_its_error_is_not_logged(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    loop, logged = asyncio.get_running_loop(), []
+    monkeypatch.setattr(loop, "call_exception_handler", logged.append)
+    task = loop.create_future()
+    cancelled, waiting = (asyncio.create_task(shielded(task)) for _ in range(2))
+    await asyncio.sleep(0)
+    await stop(cancelled)
+    task.set_exception(ValueError("handled"))
+    with pytest.raises(ValueError, match="handled"):
+        await waiting
+    assert cancelled.cancelled() and not logged

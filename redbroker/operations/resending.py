@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
+from redbroker.background import shielded
 from redbroker.client.app.queues.job import UNIQUE
 from redbroker.client.errors import BrokenBatchError
 from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges
@@ -205,7 +206,7 @@ async def _uninterrupted(work: Coroutine[Any, Any, None]) -> None:
     """Finish the work even if Ctrl-C comes meanwhile, then raise `CancelledError`."""
     task = asyncio.ensure_future(work)
     try:
-        await asyncio.shield(task)
+        await shielded(task)
     except asyncio.CancelledError:
         await task
         raise

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.background import stop
+from redbroker.background import shielded, stop
 from redbroker.engine.streams.stored_task import Changes, StoredTask
 from redbroker.streams.delivery import Delivery
 
@@ -112,7 +112,7 @@ class Commits:
     async def until_stored(self) -> None:
         """Wait until Redis has the last commit. Raises what prevents it."""
         if self._running is not None:
-            await asyncio.shield(self._running)
+            await shielded(self._running)
 
     async def finish(self) -> None:
         """Wait until the last commit is stored, and its outputs are delivered. Raises what prevents it."""

@@ -14,6 +14,7 @@ import logging
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
+from redbroker.background import shielded
 from redbroker.engine.log.log import Append
 from redbroker.engine.streams.stored_task import StateError
 from redbroker.errors import ErrorCode, KafkaError
@@ -77,7 +78,7 @@ class Delivery:
     async def finish(self) -> None:
         """Wait until everything is delivered. Raises what prevents it."""
         if self._task is not None:
-            await asyncio.shield(self._task)
+            await shielded(self._task)
 
     def cancel(self) -> None:
         """Stop. The next owner of the task continues."""

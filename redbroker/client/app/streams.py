@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from redbroker.background import Tasks, stop
+from redbroker.background import Tasks, shielded, stop
 from redbroker.client.app.runners import Runner
 from redbroker.client.app.stream_failures import StreamFailures
 from redbroker.client.app.stream_spans import StreamSpans
@@ -110,7 +110,7 @@ class StreamRunner(Runner, RebalanceListener):
         """
         running = asyncio.create_task(self._run())
         try:
-            await asyncio.shield(running)
+            await shielded(running)
         except asyncio.CancelledError:
             if not self._stopping:
                 running.cancel()

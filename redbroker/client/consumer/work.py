@@ -18,6 +18,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
+from redbroker.background import shielded
 from redbroker.client.consumer.transactions import LOST, MemberTransactions
 from redbroker.client.producer.transactions import Encode, EncodedRecord
 from redbroker.client.types import ConsumerRecord, Headers, OffsetAndMetadata
@@ -115,7 +116,7 @@ class WorkSource:
             self._committing = asyncio.create_task(self._store(work, transactions))
         if (committing := self._committing) is not None:
             try:
-                await asyncio.shield(committing)
+                await shielded(committing)
             finally:
                 if committing.done():
                     self._committing = None

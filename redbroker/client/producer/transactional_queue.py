@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from redbroker.background import Tasks
+from redbroker.background import Tasks, shielded
 from redbroker.client.producer.batch import Batch
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
 from redbroker.engine.log.log import Append, Appended
@@ -89,7 +89,7 @@ class TransactionState(ProducerState):
         if self._joining is None:
             self._joining = self.joins.start(self._join())
             self._joining.add_done_callback(lambda task: task.cancelled() or task.exception())  # its batches have it
-        return await asyncio.shield(self._joining)
+        return await shielded(self._joining)
 
     async def _join(self) -> int:
         await asyncio.sleep(0)  # the other partitions of this iteration of the event loop

@@ -23,6 +23,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
+from redbroker.background import shielded
 from redbroker.engine.quorum.voter_file import Member, VoterFile
 from redbroker.engine.quorum.voter_port import CommandError
 from redbroker.machines.quorum.state import QuorumState
@@ -117,7 +118,7 @@ class VoterServer:
             raise CommandError("BUSY the disk of this voter is slow") from None
         running = asyncio.ensure_future(change)
         running.add_done_callback(lambda _: self._changing.release())
-        return await asyncio.shield(running)
+        return await shielded(running)
 
     async def _join(self, member: Member, state: bytes) -> bytes:
         if self.member is not None and (self.member != member or self.voter.term):

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Coroutine, Hashable
 from typing import Any, Generic, TypeVar
 
-from redbroker.background import stop
+from redbroker.background import shielded, stop
 from redbroker.errors import KafkaError
 
 RESULT_KEPT_S = 0.2
@@ -60,7 +60,7 @@ class Loads(Generic[K, V]):
 
     async def result(self, key: K) -> V:
         """Wait for a task, and return its result or raise its error. Cancelling this does not stop the task."""
-        return await asyncio.shield(self._tasks[key])
+        return await shielded(self._tasks[key])
 
     async def close(self) -> None:
         """Stop all tasks."""

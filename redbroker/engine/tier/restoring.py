@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import orjson
 
-from redbroker.background import stop
+from redbroker.background import shielded, stop
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.scripts import script
 from redbroker.engine.tier.chain import Chain, chain_of
@@ -159,7 +159,7 @@ class Restoring:
         if task is None:
             task = self._running[partition] = asyncio.create_task(self._restore(partition))
             task.add_done_callback(lambda task: (self._running.pop(partition) and task.cancelled()) or task.exception())
-        return await asyncio.shield(task)
+        return await shielded(task)
 
     async def close(self) -> None:
         """Stop all tasks."""

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from redbroker.background import shielded
 from redbroker.engine.log.log import Append, Appended
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import ProducerEpoch
@@ -92,7 +93,7 @@ class TransactionalWrites:
         if renewal is None:
             renewal = self._renewals[key] = asyncio.ensure_future(self._renew(name, append, error, add))
             renewal.add_done_callback(lambda _: self._renewals.pop(key))
-        transaction = await asyncio.shield(renewal)
+        transaction = await shielded(renewal)
         if isinstance(transaction, KafkaError):
             return transaction
         [result] = self._log.submit([append._replace(transaction=transaction)], acks=-1, timeout_ms=timeout_ms)

@@ -16,6 +16,7 @@ from prometheus_client import REGISTRY, generate_latest
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from redbroker.background import shielded
 from redbroker.client.app.metrics import AppMetrics
 from redbroker.client.app.probes.server import Response
 from redbroker.client.app.probes.state import ProbedApp, Watch
@@ -48,7 +49,7 @@ class Routes(Collector):
             return Response(ready, json.dumps({"state": state.name, **parts}).encode(), "application/json")
         if path == "/metrics":
             self._scrape = self._scrape or asyncio.create_task(self._scraped())
-            return Response(200, await asyncio.shield(self._scrape), PROMETHEUS_TEXT)
+            return Response(200, await shielded(self._scrape), PROMETHEUS_TEXT)
         return Response(404, b"This port has /livez, /readyz, /healthz and /metrics.\n")
 
     def collect(self) -> Iterable[Metric]:

@@ -11,7 +11,7 @@ import socket
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from redbroker.background import stop
+from redbroker.background import shielded, stop
 from redbroker.client.app.processes.child_loop import Around, serve
 from redbroker.client.app.processes.forking import ending_of, fork
 from redbroker.client.app.processes.template_loop import TemplateLoop
@@ -65,7 +65,7 @@ class Template:
 
     async def watch(self) -> None:
         """Raise TemplateError when the template has ended."""
-        raise TemplateError(await asyncio.shield(self._ending))
+        raise TemplateError(await shielded(self._ending))
 
     async def close(self) -> None:
         """End the template. It kills the children that are left."""
