@@ -203,7 +203,9 @@ async def assemble(
         shares=shares,
         share_offsets=ShareOffsets(groups, shares, topics),
         delayed=Delayed(shares, pressure),
-        results=Results(storage, announcements, settings),
+        results=Results(
+            storage, announcements, settings, lambda queue, slot: durability.copies(topics.get(queue), slot)
+        ),
         lags=Lags(groups, offsets, shares, topics, log, status),
         dead_letters=dead_letters,
         status=status,

@@ -3,7 +3,7 @@
 -- A job that does not run gets `if_cancelled` as its result at once. The key still lives as long as before, because
 -- begin_job.lua must find it. The process of a running job is notified, and stores the result itself.
 --
--- `cancelled` is the same if the call is repeated.
+-- `cancelled` is the same if the call is repeated. It then writes again, because WAIT covers only writes.
 --
 -- KEYS     result
 -- ARGV     if_cancelled
@@ -11,10 +11,10 @@
 -- USES     clock share_ranges allow_when_full
 
 local queue, value, cancel, until_ms = unpack(redis.call('HMGET', result, 'queue', 'value', 'cancel', 'until'))
-if value then return cancel and string.sub(value, 1, 1) == '!' and 1 or 0 end
-if not queue then return 0 end
+if value and not (cancel and string.sub(value, 1, 1) == '!') or not (value or queue) then return 0 end
 allow_when_full(result)
 redis.call('HSET', result, 'cancel', 1)
+if value then return 1 end
 if tonumber(until_ms or 0) <= clock() then redis.call('HSET', result, 'value', if_cancelled) end
 announce_free(result)
 return 1

@@ -11,17 +11,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.engine.keys import ResultKeys
 from redbroker.engine.scripts import script
-from redbroker.errors import KafkaError
+from redbroker.engine.slots import key_slot
+from redbroker.errors import ErrorCode, KafkaError
 from redbroker.timeouts import timeout
 
 if TYPE_CHECKING:
     from redbroker.config import Settings
     from redbroker.engine.announcements import Announcements
-    from redbroker.engine.storage import Storage
+    from redbroker.engine.storage import Argument, Storage
 
 TTL_MS = 3_600_000
 """How long Redis keeps a result, unless its sender chooses a time."""
@@ -55,10 +56,21 @@ class StoredJob(NamedTuple):
 
 
 class Results:
-    """Stores states and results, and waits for them."""
+    """Stores states and results, and waits for them.
 
-    def __init__(self, storage: Storage, announcements: Announcements, settings: Settings) -> None:
+    What a failover must not undo is as durable as the jobs of its `queue`. `copies` returns how many copies that are,
+    for a queue and a hash slot.
+    """
+
+    def __init__(
+        self, storage: Storage, announcements: Announcements, settings: Settings, copies: Callable[[str, int], int]
+    ) -> None:
         self._storage, self._announcements, self._prefix = storage, announcements, settings.key_prefix
+        self._copies, self._timeout_ms = copies, settings.storage_timeout_ms
+
+    async def register(self, job_id: str, queue: str, sent: bytes, delay_ms: int) -> None:
+        """Store what the sender knows of a job that can start in `delay_ms`."""
+        await self._write(job_id, queue, "change_job", -1, UNFINISHED_MS + delay_ms, "queue", queue, "sent", sent)
 
     async def begin(
         self, job_id: str, queue: str, attempt: int, *, lock_ms: int, keep_ms: int, if_cancelled: bytes
@@ -75,13 +87,15 @@ class Results:
         words = lock_ms, UNFINISHED_MS + delay_ms, *(word for field in fields.items() for word in field)
         return bool(await self._storage.run(script("change_job"), (self._key(job_id),), words))
 
-    async def store(self, job_id: str, value: bytes, keep_ms: int = TTL_MS, *, cancelled: bool = False) -> None:
+    async def store(
+        self, job_id: str, value: bytes, keep_ms: int = TTL_MS, *, cancelled: bool = False, queue: str = ""
+    ) -> None:
         """Store a result. A later one replaces it."""
-        await self._storage.run(script("store_result"), (self._key(job_id),), (value, keep_ms, int(cancelled)))
+        await self._write(job_id, queue, "store_result", value, keep_ms, int(cancelled))
 
-    async def cancel(self, job_id: str, if_cancelled: bytes) -> bool:
+    async def cancel(self, job_id: str, if_cancelled: bytes, *, queue: str = "") -> bool:
         """Cancel a job, or notify the process that runs it. Returns False if it is unknown, or has a result."""
-        return bool(await self._storage.run(script("cancel_job"), (self._key(job_id),), (if_cancelled,)))
+        return bool(await self._write(job_id, queue, "cancel_job", if_cancelled))
 
     async def read(self, job_id: str) -> StoredJob | None:
         """All that is stored of a job."""
@@ -138,6 +152,17 @@ class Results:
             if found is not None or (left_s := end_s - now_s()) <= 0:
                 return found
             await self._announcements.wait({key: counter}, 1, min(left_s, max(0.0, check_s - now_s())))
+
+    async def _write(self, job_id: str, queue: str, operation: str, *args: Argument) -> Any:
+        key = self._key(job_id)
+        replicas = self._copies(queue, key_slot(key)) - 1
+        reply, acked = await self._storage.run_acked(
+            script(operation), (key,), args, replicas=replicas, timeout_ms=self._timeout_ms
+        )
+        if acked < replicas:
+            few = f"only {acked} of {replicas} replicas confirmed it in time"
+            raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"Job {job_id}: the change is stored, but {few}.")
+        return reply
 
     async def _read(self, key: bytes) -> bytes | None:
         found: bytes | None = await self._storage.call(key, "HGET", key, "value")

@@ -7,6 +7,9 @@ import asyncio
 from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.shares.results import TTL_MS
+from redbroker.errors import ErrorCode
+from tests.support.clusters import a_master
+from tests.support.errors import error_of
 from tests.support.servers import Server
 
 
@@ -23,3 +26,24 @@ async def test_a_result_expires(valkey: Server) -> None:
     async with Engine.open(Settings(storage_url=valkey.url)) as engine:
         await engine.results.store("j1", b"42")
     assert 0 < valkey.command("PTTL", "rb:{r:j1}:result") <= TTL_MS
+
+
+async def test_what_a_failover_must_not_undo_waits_for_the_copies_of_its_queue() -> None:
+    with a_master() as (master, replica):
+        async with Engine.open(Settings(storage_url=master.url, replicas=1)) as engine:
+            await engine.topics.ensure("quick", 1, {"min.insync.replicas": "1"})
+            results = engine.results
+            await results.register("j1", "safe", b"{}", 0)
+            results._timeout_ms = 100
+            replica.stop()
+            for write in (
+                lambda: results.register("j2", "safe", b"{}", 0),
+                lambda: results.store("j2", b"=1", queue="safe"),
+                lambda: results.cancel("j1", b"!", queue="safe"),
+            ):
+                assert await error_of(write()) is ErrorCode.REQUEST_TIMED_OUT
+            await results.store("j3", b"=1", queue="quick")
+            before = master.info("master_repl_offset")
+            assert await results.cancel("j1", b"!", queue="quick")
+            assert master.info("master_repl_offset") != before  # a repeated call writes, so WAIT covers it
+            replica.cont()

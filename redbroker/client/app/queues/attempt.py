@@ -102,7 +102,8 @@ class Attempt:
         if fields := self._last_progress:
             await repeated(lambda: self._results.note(self._id, lock_ms=-1, delay_ms=0, **fields))
         value = result or cancelled(self._id, self._queue.name)
-        await repeated(lambda: self._results.store(self._id, value, self._keep_ms, cancelled=result is None))
+        store = functools.partial(self._results.store, cancelled=result is None, queue=self._queue.name)
+        await repeated(lambda: store(self._id, value, self._keep_ms))
 
     @property
     def _last_progress(self) -> dict[str, bytes]:

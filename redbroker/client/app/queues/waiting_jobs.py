@@ -99,7 +99,7 @@ class WaitingJobs:
             where: dict[str, Any] = {"partition": number, "offset": offset, "unique": unique}
             origin = dataclasses.replace(origin, topic=topic.name, topic_id=str(topic.id), **where)
         delay_ms, queue = max(0, origin.due_ms - self._app.clock.now_ms()), self._options.name
-        note = partial(self._app.engine.results.note, id, delay_ms=delay_ms, queue=queue, sent=origin.pack())
+        note = partial(self._app.engine.results.register, id, queue, origin.pack(), delay_ms)
         try:
             await repeated(note, self._store_s)
         except KafkaError as error:
@@ -155,7 +155,7 @@ async def _note_cancelled(engine: Engine, queue: str, job: CancelledRecord) -> N
         return
     stored = await engine.results.read(job.id)
     keep_ms = TTL_MS if stored is None else Origin.of(stored).keep_ms
-    await engine.results.store(job.id, cancelled(job.id, queue), keep_ms, cancelled=True)
+    await engine.results.store(job.id, cancelled(job.id, queue), keep_ms, cancelled=True, queue=queue)
 
 
 def batch_of(record: EncodedRecord, time_ms: int) -> bytes:
