@@ -8,7 +8,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lowest newest release check check-types check-rest bench faults containers clients suites format docs dashboards clean
+.PHONY: help demo test lowest newest release check check-types check-rest bench faults simulate containers clients suites format docs dashboards clean
 
 help:            ## show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -60,6 +60,9 @@ bench: .venv/.bench  ## run the benchmarks; results are in bench/results
 
 faults: .venv/.test  ## test with real faults for MINUTES=30; SEED: repeat a run; FROM=f633b629: a rolling update instead
 	@$(PY) -m tests.system.faults run --minutes $(or $(MINUTES),30) $(if $(SEED),--seed $(SEED)) $(if $(FROM),--from $(FROM)) $(ARGS)
+
+simulate: .venv/.test ## test with faults on virtual time; SEED=7 RUNS=1: repeat a run; MINUTES=10: draw seeds
+	@PYTHONHASHSEED=0 $(PY) -m tests.simulation $(if $(SEED),--seed $(SEED)) $(if $(RUNS),--runs $(RUNS)) $(if $(MINUTES),--minutes $(MINUTES)) $(ARGS)
 
 containers: .venv/.test ## test the image and the compose file in a separate Docker Engine; needs root on Debian
 	@$(PY) -m tests.system.containers

@@ -71,6 +71,11 @@ def tried(by: str, first: int, last: int) -> Ops:
     return [acquired(by, 10 * attempts, attempts=attempts) for attempts in range(first, last + 1)]
 
 
+def jump(at: float, end: float, seconds: float) -> Ops:
+    began, healed = fault("jump-clock", at, end)
+    return [began | {"seconds": seconds}, healed]
+
+
 def fault(name: str, at: float, end: float, target: str = "") -> Ops:
     return [op("fault", "invoke", "nemesis", at, name=name, target=target), op("healed", "ok", "nemesis", end)]
 
@@ -189,6 +194,12 @@ CASES: dict[str, tuple[str, Ops]] = {
         "needless-letter", in_order(handled("ann", 1, 0, ATTEMPTS), final(), letter(ATTEMPTS)),
     ),
     "a job is early": ("early-job", in_order(delayed(0, 1, due=9), handled("ann", 8), final())),
+    "a job is earlier than a clock has jumped": (
+        "early-job", in_order(delayed(0, 1, due=9), jump(2, 3, seconds=0.5), handled("ann", 8), final()),
+    ),
+    "a job is early after a clock is right again": (
+        "early-job", in_order(jump(0, 0.5, seconds=60), delayed(0, 1, due=9), handled("ann", 8), final()),
+    ),
     "a job is late": ("late-job", in_order(delayed(0, 1, due=9), handled("ann", 30), final())),
     "a delayed job is twice in the log": (
         "duplicate",

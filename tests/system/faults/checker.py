@@ -122,9 +122,10 @@ class Checker:
         self.handlers = HandlerChecker(self.verdict)
         self.standing = GroupChecker(self.verdict) if policy.faultless else None
         for operation in operations:
-            self._sort(operation)
+            self.add(operation)
 
-    def _sort(self, op: dict[str, Any]) -> None:
+    def add(self, op: dict[str, Any]) -> None:
+        """Add the next operation. Some anomalies are found at once."""
         self.verdict.counts["operations"] += 1
         self.transactions.add(op)
         self.queue.add(op)

@@ -60,7 +60,11 @@ class History:
     def add(self, f: str, type_: str, **words: Any) -> None:
         """Append one operation with the current time."""
         line = {"at": round(time.monotonic(), 5), "by": self.by, "f": f, "type": type_, **words}
-        os.write(self._file, orjson.dumps(line) + b"\n")
+        self.write(orjson.dumps(line) + b"\n")
+
+    def write(self, line: bytes) -> None:
+        """Append a line."""
+        os.write(self._file, line)
 
     def close(self) -> None:
         """Close the file."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
 import threading
@@ -65,6 +66,11 @@ class Place:
     replaced: bool = False
     """Another process continues the work of this one, so it need not finish everything that is left."""
     numbers: dict[int, int] = field(default_factory=lambda: defaultdict(int))
+
+    async def stopped(self) -> None:
+        """Wait for `stop` without a thread, so that it also works on virtual time."""
+        while not self.stop.is_set():  # noqa: ASYNC110
+            await asyncio.sleep(RETRY_S)
 
     def log(self, partition: int) -> str:
         """The partition's name in the history."""

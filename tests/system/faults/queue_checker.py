@@ -30,6 +30,7 @@ from dataclasses import dataclass, field
 from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
+from tests.system.faults.clocks import Jumps
 from tests.system.faults.place import ATTEMPTS, LOCK_S
 from tests.system.faults.verdict import Verdict
 
@@ -39,13 +40,12 @@ if TYPE_CHECKING:
 HARMLESS = (
     "kill-member", "kill-streams", "pause-streams", "flush-scripts", "late-requests", "abandon-transaction", "reshard",
     "kill-replica", "pause-replica", "slow-replica", "isolate-replica", "restart-replica",
-    "update-app", "restore-app",
+    "update-app", "restore-app", "late-replies", "lose-replies", "break-connections", "jump-clock", "fill-memory",
 )  # fmt: skip
 """Faults that lose no locks."""
 WORKER = "worker"
 BEFORE_S, AFTER_S = 2.0, 3.0
 """How long before its line, and after the repair, a fault can have effects."""
-CLOCK_S = 0.02
 LATE_S = 10.0
 MANY = 200
 ENDLESS = float("inf")
@@ -133,9 +133,11 @@ class QueueChecker:
         self._busy: set[str] = set()
         """Members that got jobs after the last fault, or had left before."""
         self._late_deliveries = 0
+        self._jumps = Jumps()
 
     def add(self, op: dict[str, Any]) -> None:
         """Remember an operation."""
+        self._jumps.add(op)
         match op["f"], op["type"]:
             case "open", _ if op["role"] == "member":
                 self._direct[op["by"]] = op["direct"]
@@ -294,7 +296,7 @@ class QueueChecker:
             job = self._jobs[self._places[value]]
             due, first = self._delayed[value]["due"], min(job.deliveries, key=lambda each: each.at)
             words = f"{value}: due {due}, {first.by} got it at {first.at}"
-            if first.at < due - CLOCK_S:
+            if first.at < due - self._jumps.between(self._delayed[value]["at"], first.at):
                 self._verdict.add("early-job", True, words)
             disturbed = any(begin < first.at and due < end for begin, end in self._faults)
             if first.at > due + LATE_S and not disturbed:

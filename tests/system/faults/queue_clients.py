@@ -320,7 +320,7 @@ async def sdk_members(place: Place) -> None:
     else:
         return
     try:
-        await asyncio.to_thread(place.stop.wait)
+        await place.stopped()
         engine = app.connection.engine
         topic = await engine.topics.ensure(JOBS)
         for _ in range(int(FINISH_S / RETRY_S)):

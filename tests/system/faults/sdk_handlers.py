@@ -60,7 +60,7 @@ async def sdk_handlers(place: Place) -> None:
     else:
         return
     try:
-        await asyncio.to_thread(place.stop.wait)
+        await place.stopped()
         while time.monotonic() < last + IDLE_S:
             if place.replaced or app.failure is not None:
                 break

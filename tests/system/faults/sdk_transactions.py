@@ -94,7 +94,7 @@ async def sdk_chains(place: Place) -> None:
     ):
         consumer.subscribe([place.topic], listener=Jumps(place))
         working = asyncio.create_task(steadily())
-        stopped = asyncio.create_task(asyncio.to_thread(place.stop.wait))
+        stopped = asyncio.create_task(place.stopped())
         await asyncio.wait({working, stopped}, return_when=asyncio.FIRST_COMPLETED)
         working.cancel()
         with contextlib.suppress(asyncio.CancelledError):

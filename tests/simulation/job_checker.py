@@ -1,0 +1,138 @@
+"""Finds the anomalies of job functions. None is ever tolerated.
+
+| anomaly | what it is |
+|---|---|
+| unfinished-job | a job was sent, and has not ended, or is unknown |
+| doubled-job | one `send` has made two jobs, or one although it said that its `unique` text is in use |
+| early-job | a job began before its delay had passed |
+| wrong-result | a result is not that of the job, or no attempt has succeeded |
+| changed-result | a job has succeeded, and then has another state |
+| needless-failure | a job has failed or was cancelled, although it had attempts left and no client cancelled it |
+| cancelled-job-ran | a job began although it was cancelled before it was due |
+| doubled-key | two unfinished jobs have one `unique` text |
+| refused-key | a `unique` text was in use, although all its jobs had ended long before |
+| doubled-tick, no-tick | a schedule has two jobs for one time; or none at the end |
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from dataclasses import dataclass, field
+from itertools import combinations
+from typing import Any
+
+from tests.system.faults.clocks import Jumps
+from tests.system.faults.place import ATTEMPTS
+from tests.system.faults.verdict import Verdict
+
+FREE_S = 90.0
+"""The key of a job that has ended is free after this time, even if its process was paused beyond its session."""
+TICK_S_MAX = 10.0
+
+
+@dataclass
+class Job:
+    """What happened to one call of `send`. Times are infinite if it did not happen."""
+
+    sent: float
+    delay_s: float
+    key: str | None
+    ids: set[str] = field(default_factory=set)
+    stored: float = math.inf
+    refused: float = math.inf
+    began: float = math.inf
+    attempts: int = 0
+    has_succeeded: bool = False
+    cancelling: float = math.inf
+    cancelled: float = math.inf
+    ended: float = math.inf
+    """When its sender knew that."""
+    result: str | None = None
+    state: str | None = None
+
+
+class JobChecker:
+    """`add` each operation in order, then `check` once."""
+
+    def __init__(self, verdict: Verdict) -> None:
+        self._verdict, self._jumps = verdict, Jumps()
+        self._jobs: dict[str, Job] = {}
+        self._ticks: dict[int, str] = {}
+        self._tick_at = self._end_at = 0.0
+
+    def ids(self) -> dict[str, str]:
+        """The id of each job that was stored or has begun, by value."""
+        return {value: min(job.ids) for value, job in self._jobs.items() if job.ids}
+
+    def add(self, op: dict[str, Any]) -> None:
+        """Check an operation against the earlier ones."""
+        self._jumps.add(op)
+        at, value = op["at"], op.get("value", "")
+        if (op["f"], op["type"]) == ("job", "invoke"):
+            self._jobs[value] = Job(at, op["delay_s"], op["key"])
+        elif op["f"] == "tick":
+            self._tick_at = at
+            self._expect(self._ticks.setdefault(op["time_ms"], op["id"]) == op["id"], "doubled-tick", op)
+        elif op["f"] == "settled":
+            self._end_at = at
+        elif value in self._jobs:
+            self._update(self._jobs[value], op)
+
+    def _update(self, job: Job, op: dict[str, Any]) -> None:
+        at = op["at"]
+        match op["f"], op["type"]:
+            case "job", "ok":
+                job.stored = at
+                job.ids.add(op["id"])
+            case "job", "fail":
+                job.refused = at
+            case "run", "invoke":
+                job.ids.add(op["id"])
+                job.began, job.attempts = min(job.began, at), max(job.attempts, op["attempt"])
+                due = job.sent + job.delay_s - self._jumps.between(job.sent, at)
+                self._expect(at >= due, "early-job", op)
+                self._expect(job.cancelled >= due, "cancelled-job-ran", op)
+            case "run", "ok":
+                job.has_succeeded = True
+            case "cancel", "invoke":
+                job.cancelling = at
+            case "cancel", "ok":
+                job.cancelled = at
+            case "result", kind:
+                job.ended, job.result = at, op.get("result")
+                self._expect(kind == "fail" or self._is_right(job, op), "wrong-result", op)
+            case "status", _:
+                job.state = op["state"]
+                self._expect(job.state != "succeeded" or self._is_right(job, op), "wrong-result", op)
+                self._expect(job.state == "succeeded" or job.result is None, "changed-result", op)
+        self._expect(len(job.ids) + (job.refused < math.inf) <= 1, "doubled-job", op)
+
+    def check(self) -> None:
+        """Check the last states, and the `unique` texts."""
+        by_key = defaultdict[str | None, list[Job]](list)
+        for value, job in self._jobs.items():
+            by_key[job.key].append(job)
+            if job.stored < math.inf:
+                self._verdict.counts["functions"] += 1
+                self._expect(job.state in ("succeeded", "failed", "cancelled"), "unfinished-job", (value, job))
+                used_up = job.attempts >= ATTEMPTS - 1  # a process may have died before it wrote one down
+                self._expect(job.state != "failed" or used_up, "needless-failure", (value, job))
+                self._expect(job.state != "cancelled" or job.cancelling < math.inf, "needless-failure", (value, job))
+        by_key.pop(None, None)
+        for jobs in by_key.values():
+            for one, other in combinations([each for each in jobs if each.stored < math.inf], 2):
+                may_end = min(one.began, one.cancelling, other.began, other.cancelling)
+                self._expect(max(one.stored, other.stored) >= may_end, "doubled-key", (one, other))
+            for job in [each for each in jobs if each.refused < math.inf]:
+                holders = [each for each in jobs if each.refused == math.inf and each.sent < job.refused]
+                self._expect(any(each.ended + FREE_S > job.sent for each in holders), "refused-key", job)
+        if self._jobs:
+            self._expect(self._tick_at > self._end_at - TICK_S_MAX, "no-tick", f"the last one at {self._tick_at}")
+
+    def _is_right(self, job: Job, op: dict[str, Any]) -> bool:
+        return job.has_succeeded and op["result"] == op["value"].upper()
+
+    def _expect(self, holds: bool, anomaly: str, example: object) -> None:
+        if not holds:
+            self._verdict.add(anomaly, True, str(example))

@@ -1,0 +1,157 @@
+"""Draws faults from the seed. Each round has one or two, and ends when they are repaired."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from random import Random
+from typing import Any
+
+from tests.simulation.network import Trouble
+from tests.simulation.world import Client, Lines, World
+
+HELD_S = (0.05, 0.5, 2.0, 8.0)
+"""A fault lasts for up to one of these times: below and above timeouts and locks."""
+SESSION_S, SESSION_CHANCE = 60.0, 0.05
+"""A few pauses are longer than sessions."""
+BETWEEN_S = 2.0
+CALLBACKS_MAX = 60
+JUMP_S = 20.0
+LONG_JUMP_S = 3_000.0
+STEADY = ("events-writes",)
+"""The results of streams are only known if this client runs from the beginning to the end."""
+WITH_DELAYS = ("delayed-writes", "function-sends")
+"""A job of a sender whose clock is an hour ahead is due an hour later, long after the run."""
+
+
+class Nemesis:
+    """Each fault is a method, which returns when it is repaired."""
+
+    def __init__(self, world: World, dice: Random) -> None:
+        self._world, self._network, self._redis, self._dice = world, world.network, world.network.redis, dice
+        self._history = Lines(world, "nemesis")
+        self.counts = Counter[str]()
+        self._of_clients = [
+            self.kill, self.kill, self.pause, self.pause, self.late_requests, self.late_replies, self.lose_replies,
+            self.break_connections, self.break_connections, self.jump_clock,
+        ]  # fmt: skip
+        self._of_redis = [
+            self.failover, self.failover, self.failover, self.pause_replica, self.fill_memory, self.flush_scripts,
+            self.jump_redis_clock, self.jump_all_clocks,
+        ]  # fmt: skip
+
+    async def round(self) -> None:
+        """Faults of clients, of Redis, or of both."""
+        dice, clients = self._dice, [each for each in self._world.clients if each.kind not in STEADY]
+        of_clients, of_redis = dice.choice([(1, 0), (1, 0), (2, 0), (0, 1), (0, 1), (1, 1)])
+        faults = [dice.choice(self._of_clients)(each) for each in dice.sample(clients, min(of_clients, len(clients)))]
+        await asyncio.gather(*faults, *(dice.choice(self._of_redis)() for _ in range(of_redis)))
+        self._history.add("healed", "ok")
+        await asyncio.sleep(dice.uniform(0, BETWEEN_S))
+
+    # --- processes -----------------------------------------------------------------------------------------------
+
+    async def kill(self, client: Client) -> None:
+        if await self._at_some_await(client):
+            self._begin("kill-member", client.place.name)
+            self._world.kill(client)
+            await self._hold()
+            self._world.replace(client)
+
+    async def pause(self, client: Client) -> None:
+        if await self._at_some_await(client):
+            self._begin("pause-member", client.place.name)
+            await (asyncio.sleep(SESSION_S) if self._dice.random() < SESSION_CHANCE else self._hold())
+            client.process.is_paused = False
+
+    async def _at_some_await(self, client: Client) -> bool:
+        """Pause a process after some more of its callbacks. False if it has ended before."""
+        client.process.after(self._dice.randint(1, CALLBACKS_MAX), lambda: setattr(client.process, "is_paused", True))
+        while not (client.process.is_paused or client.process.is_dead):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        return not client.process.is_dead
+
+    # --- connections ---------------------------------------------------------------------------------------------
+
+    async def late_requests(self, client: Client) -> None:
+        await self._trouble("late-requests", client, Trouble(requests_s=self._dice.choice(HELD_S)))
+
+    async def late_replies(self, client: Client) -> None:
+        await self._trouble("late-replies", client, Trouble(replies_s=self._dice.choice(HELD_S)))
+
+    async def lose_replies(self, client: Client) -> None:
+        await self._trouble("lose-replies", client, Trouble(loses_replies=True))
+
+    async def break_connections(self, client: Client) -> None:
+        await self._trouble("break-connections", client, Trouble(breaks=self._dice.choice([0.03, 0.1, 0.3])))
+
+    async def _trouble(self, name: str, client: Client, trouble: Trouble) -> None:
+        """It ends when the last late bytes have arrived."""
+        self._begin(name, client.place.name)
+        self._network.troubles[client.place.name] = trouble
+        await self._hold()
+        del self._network.troubles[client.place.name]
+        await asyncio.sleep(trouble.requests_s + trouble.replies_s)
+
+    # --- clocks --------------------------------------------------------------------------------------------------
+
+    async def jump_clock(self, client: Client) -> None:
+        most_s = JUMP_S if client.kind in WITH_DELAYS else self._dice.choice([JUMP_S, LONG_JUMP_S])
+        await self._jump("jump-clock", client.process, most_s)
+
+    async def jump_redis_clock(self) -> None:
+        await self._jump("jump-redis-clock", self._network.server, JUMP_S)
+
+    async def jump_all_clocks(self) -> None:
+        """As after a sleep of the machine, or if its clock is corrected. They stay so."""
+        by_s = self._dice.uniform(-JUMP_S / 4, self._dice.choice([JUMP_S, 5 * JUMP_S]))
+        self._begin("jump-all-clocks", "all", seconds=by_s)
+        for each in (self._world, *self._world.machine.processes):
+            each.wall_s += by_s
+
+    async def _jump(self, name: str, process: Any, most_s: float) -> None:
+        by_s = self._dice.uniform(-most_s, most_s)
+        self._begin(name, process.name, seconds=by_s)
+        process.wall_s += by_s
+        await self._hold()
+        process.wall_s -= by_s
+
+    # --- Redis ---------------------------------------------------------------------------------------------------
+
+    async def failover(self) -> None:
+        """The replica confirms no writes, and then gets none. The master dies, and the replica takes its place."""
+        self._begin("failover", "redis")
+        self._redis.stop_confirming()
+        await asyncio.sleep(self._dice.choice([0, 0.1]))
+        self._redis.stop_copying()
+        await self._hold()
+        self._network.is_down = True
+        self._network.reset()
+        await self._hold()
+        self._redis.promote()
+        self._network.is_down = False
+        await self._hold()
+        self._redis.replicate()
+
+    async def pause_replica(self) -> None:
+        self._begin("pause-replica", "redis")
+        self._redis.stop_confirming()
+        await self._hold()
+        self._redis.replicate()
+
+    async def fill_memory(self) -> None:
+        self._begin("fill-memory", "redis")
+        self._redis.is_full = True
+        await self._hold()
+        self._redis.is_full = False
+
+    async def flush_scripts(self) -> None:
+        self._begin("flush-scripts", "redis")
+        self._redis.flush_scripts()
+
+    def _begin(self, name: str, target: str, **more: Any) -> None:
+        self.counts[name] += 1
+        self._history.add("fault", "invoke", id=self.counts.total(), name=name, target=target, **more)
+
+    async def _hold(self) -> None:
+        await asyncio.sleep(self._dice.uniform(0, self._dice.choice(HELD_S)))

@@ -1,0 +1,190 @@
+"""The connections between processes and Redis. As with TCP, bytes keep their order, or the connection ends."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import defaultdict, deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from random import Random
+from typing import Any
+
+import hiredis
+
+from tests.simulation.processes import Machine, Process
+from tests.simulation.redis import MASTER, Redis
+
+WAY_S = (0.0001, 0.002)
+"""How long bytes need without a fault."""
+LATER_S = 1e-9
+"""Timers with the same time have no order."""
+
+
+@dataclass
+class Trouble:
+    """What happens to the connections of one process.
+
+    requests_s, replies_s   they arrive up to so much later
+    loses_replies           Redis runs commands, but a connection that gets a reply is silent from then on
+    breaks                  the chance that a connection breaks after Redis has run a command
+    """
+
+    requests_s: float = 0
+    replies_s: float = 0
+    loses_replies: bool = False
+    breaks: float = 0
+
+
+class Network:
+    """Redis with a process of its own, and all connections to it. `digest` has each command that it has run."""
+
+    def __init__(self, machine: Machine, dice: Random) -> None:
+        self.dice, self.server, self.redis = dice, Process(machine, "redis"), Redis()
+        self.links: dict[Link, None] = {}
+        self.troubles: defaultdict[str, Trouble] = defaultdict(Trouble)
+        self.is_down = False
+        self.digest, self.commands = hashlib.sha256(), 0
+        self.redis.on_acked = lambda: [self.server.call_soon(each.serve) for each in self.links]
+
+    async def connect(self, process: Process, factory: Callable[[], Any], host: str) -> tuple[Link, Any]:
+        """As `create_connection` of an event loop."""
+        await asyncio.sleep(self.dice.uniform(*WAY_S))
+        if self.is_down or (host != MASTER and not self.redis.has_replica):
+            raise ConnectionRefusedError(111, "Connection refused")
+        protocol = factory()
+        link = Link(self, process, protocol, host)
+        protocol.connection_made(link)
+        return link, protocol
+
+    def reset(self, process: Process | None = None) -> None:
+        """Break the connections of a process, or all."""
+        for link in [each for each in self.links if process in (None, each.process)]:
+            link.reset()
+
+
+class Link(asyncio.Transport):
+    """One connection: the transport of its process, and a client of Redis."""
+
+    def __init__(self, network: Network, process: Process, protocol: Any, host: str) -> None:
+        super().__init__({"socket": self})
+        self.process, self.written = process, 0
+        self._network, self._protocol, self._host = network, protocol, host
+        self._reader = hiredis.Reader()
+        self._commands: deque[list[bytes]] = deque()
+        self._arrival_s = self._reply_s = 0.0  # of the last bytes in each direction
+        self._waiting: asyncio.TimerHandle | None = None  # the timeout of a WAIT
+        self._out: list[bytes] = []
+        self._is_open, self._is_silent = True, False  # for the process
+        network.links[self] = None
+
+    # --- in the process ------------------------------------------------------------------------------------------
+
+    def write(self, data: Any) -> None:
+        if self._is_open:
+            self._to_redis(self._received, bytes(data))
+
+    def writelines(self, list_of_data: Any) -> None:
+        self.write(b"".join(list_of_data))
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """The buffer is never full."""
+
+    def setsockopt(self, *option: object) -> None:
+        """SO_LINGER: what Redis has not received is discarded."""
+        self._end()
+
+    def abort(self) -> None:
+        self._to_redis(self._end)
+        if self._is_open:
+            self._is_open = False
+            self.process.call_soon(self._protocol.connection_lost, None)
+
+    def _to_redis(self, callback: Callable[..., None], *args: Any) -> None:
+        self._arrival_s = self._after(self._arrival_s, self._network.troubles[self.process.name].requests_s)
+        self._network.server.call_at(self._arrival_s, callback, *args)
+
+    def _deliver(self, data: bytes) -> None:
+        while data and self._is_open:
+            buffer = self._protocol.get_buffer(-1)
+            part, data = data[: len(buffer)], data[len(buffer) :]
+            buffer[: len(part)] = part
+            self._protocol.buffer_updated(len(part))
+
+    def _lost(self) -> None:
+        if self._is_open:
+            self._is_open = False
+            self._protocol.connection_lost(ConnectionResetError(104, "Connection reset by peer"))
+
+    # --- in Redis ------------------------------------------------------------------------------------------------
+
+    def reset(self) -> None:
+        """Redis runs no more commands of it, and the process gets an error after the replies that were sent."""
+        self._end()
+        self._to_process(self._lost)
+
+    def reply(self, value: Any) -> None:
+        """Send a reply or a message, together with the others of this iteration."""
+        if not self._out:
+            self._network.server.call_soon(self._flush)
+        self._out.append(encoded(value))
+
+    def serve(self, *, timed_out: bool = False) -> None:
+        """Run the commands that have arrived, up to a WAIT that must wait."""
+        network, redis = self._network, self._network.redis
+        while self._commands:
+            words = self._commands[0]
+            if words[0] != b"WAIT":
+                self.reply(redis.answer(self, words) if self._host == MASTER else redis.answer_as_replica(words))
+            elif redis.confirmed(self) >= int(words[1]) or timed_out:
+                self.reply(redis.confirmed(self))
+                if self._waiting is not None:
+                    self._waiting.cancel()
+                self._waiting, timed_out = None, False
+            else:
+                later = network.server.call_later
+                self._waiting = self._waiting or later(int(words[2]) / 1000, lambda: self.serve(timed_out=True))
+                return
+            self._commands.popleft()
+            network.commands += 1
+            network.digest.update(b"%a %b" % (network.server.time(), b" ".join(words[:4])))
+            if (chance := network.troubles[self.process.name].breaks) and network.dice.random() < chance:
+                self.reset()
+
+    def _received(self, data: bytes) -> None:
+        if self in self._network.links:
+            self._reader.feed(data)
+            self._commands.extend(iter(self._reader.gets, False))
+            self.serve()
+
+    def _flush(self) -> None:
+        data, self._out = b"".join(self._out), []
+        self._is_silent |= self._network.troubles[self.process.name].loses_replies
+        if self in self._network.links and not self._is_silent:
+            self._to_process(self._deliver, data)
+
+    def _to_process(self, callback: Callable[..., None], *args: Any) -> None:
+        self._reply_s = self._after(self._reply_s, self._network.troubles[self.process.name].replies_s)
+        self.process.call_at(self._reply_s, callback, *args)
+
+    def _end(self) -> None:
+        self._commands.clear()
+        self._network.links.pop(self, None)
+        self._network.redis.forget(self)
+
+    def _after(self, before_s: float, late_s: float) -> float:
+        dice = self._network.dice
+        return max(before_s + LATER_S, self.process.time() + dice.uniform(*WAY_S) + late_s * dice.random())
+
+
+def encoded(value: Any) -> bytes:
+    """A reply in RESP2."""
+    if isinstance(value, bytes):
+        return b"$%d\r\n%b\r\n" % (len(value), value)
+    if isinstance(value, int):
+        return b":%d\r\n" % value
+    if isinstance(value, list):
+        return b"*%d\r\n%b" % (len(value), b"".join(map(encoded, value)))
+    if isinstance(value, Exception):
+        return b"-%b\r\n" % str(value).encode()
+    return b"$-1\r\n" if value is None else encoded(str(value).encode())

@@ -1,0 +1,176 @@
+"""A Redis master with one replica, behind an address that always leads to the master, as providers offer it.
+
+The data and the scripts are those of `app.test()`. This file adds what faults need: WAIT, failovers, a full memory, and
+the cache of scripts. `test_redis.py` compares these with a real server.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import pickle
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from redbroker.engine.memory.server import MemoryServer
+from redbroker.engine.scripts import Script
+
+MASTER, REPLICA, PORT = "master", "replica", 6379
+MAXMEMORY = 1 << 30
+OOM = "OOM command not allowed when used memory > 'maxmemory'."
+GROWING = {b"HINCRBY", b"HSET", b"HSETNX", b"RPUSH", b"SET", b"XADD", b"ZADD"}
+"""What a full server rejects, unless the script has written already."""
+WRITES = GROWING | {
+    b"DEL", b"EXPIRE", b"HDEL", b"LPOP", b"LTRIM", b"PERSIST", b"PEXPIRE", b"RENAME", b"UNLINK", b"XTRIM", b"ZREM",
+    b"ZREMRANGEBYRANK", b"ZREMRANGEBYSCORE",
+}  # fmt: skip
+CONFIG = {b"appendonly": b"yes", b"appendfsync": b"everysec", b"maxmemory-policy": b"noeviction"}
+
+
+class Client(Protocol):
+    """A connection. `written`: the replication offset after its last write."""
+
+    written: int
+
+    def reply(self, value: Any) -> None: ...
+
+
+class Redis(MemoryServer):
+    """The master.
+
+    offset      grows with each write
+    acked       up to where the replica has confirmed the writes; None while it confirms all at once
+    on_acked    is called when that changes
+    """
+
+    def __init__(self) -> None:
+        super().__init__(lambda: time.time_ns() // 1_000_000)
+        self.offset, self.is_full, self.has_replica = 1, False, True
+        self.acked: int | None = None
+        self.on_acked: Callable[[], None] = lambda: None
+        self.publish = self._publish
+        self._database = self._connection._server.dbs[0]
+        self._id, self._copy, self._stalled_s = os.urandom(20).hex(), b"", 0.0
+        self._has_written = False
+        self._scripts: dict[bytes, Script] = {}
+        self._channels: defaultdict[bytes, dict[Client, None]] = defaultdict(dict)
+
+    # --- faults --------------------------------------------------------------------------------------------------
+
+    def stop_confirming(self) -> None:
+        """The replica confirms no later write, although it may get it."""
+        if self.acked is None:
+            self.acked, self._stalled_s = self.offset, time.monotonic()
+
+    def stop_copying(self) -> None:
+        """The replica gets no later write."""
+        self.stop_confirming()
+        self._copy = pickle.dumps((self._database._dict, getattr(self._database, "_expiry_heap", [])))
+
+    def promote(self) -> None:
+        """The replica is the master now, with the data that it has. The caller has closed all connections."""
+        self._database._dict, self._database._expiry_heap = pickle.loads(self._copy)
+        self._id, self.has_replica, self.acked = os.urandom(20).hex(), False, 0
+        self.flush_scripts()
+
+    def replicate(self) -> None:
+        """There is a replica, and it has everything."""
+        self.has_replica, self.acked = True, None
+        self.on_acked()
+
+    def flush_scripts(self) -> None:
+        """As SCRIPT FLUSH."""
+        self._scripts.clear()
+
+    # --- commands ------------------------------------------------------------------------------------------------
+
+    def confirmed(self, client: Client) -> int:
+        """How many replicas have the last write of a connection."""
+        return int(self.has_replica and (self.acked is None or client.written <= self.acked))
+
+    def answer(self, client: Client, words: list[bytes]) -> Any:
+        """The reply to a command; an error is returned as an exception."""
+        before, self._has_written = self.offset, False
+        try:
+            return self._answer(client, words)
+        except Exception as error:
+            text = str(error).partition("\n")[0]
+            return RuntimeError(text if text.partition(" ")[0].isupper() else f"ERR {text}")
+        finally:
+            if self.offset != before:
+                client.written = self.offset
+
+    def answer_as_replica(self, words: list[bytes]) -> Any:
+        """The same for the replica. Clients only ask what it is."""
+        match words:
+            case [b"INFO", *_]:
+                return self._info("role:slave", "master_link_status:up")
+            case [b"CONFIG", b"GET", *names]:
+                return _configs(names)
+        return []
+
+    def forget(self, client: Client) -> None:
+        """A connection is closed."""
+        for clients in self._channels.values():
+            clients.pop(client, None)
+
+    def _answer(self, client: Client, words: list[bytes]) -> Any:
+        match words:
+            case [b"EVALSHA", sha, count, *rest]:
+                if sha not in self._scripts:
+                    raise RuntimeError("NOSCRIPT No matching script. Please use EVAL.")
+                return self.run(self._scripts[sha], rest[: int(count)], rest[int(count) :])
+            case [b"EVAL", source, *rest]:
+                if source.startswith(b"#!lua") and self.is_full:
+                    raise RuntimeError(OOM)
+                return self._answer(client, [b"EVALSHA", self._load(source), *rest])
+            case [b"SCRIPT", b"LOAD", source]:
+                return self._load(source)
+            case [b"ROLE"]:
+                replica = [REPLICA.encode(), b"%d" % PORT, b"%d" % (self.acked or self.offset)]
+                return [b"master", self.offset, [replica] * self.has_replica]
+            case [b"SSUBSCRIBE", channel]:
+                self._channels[channel][client] = None
+                return [b"ssubscribe", channel, 1]
+            case [b"SUNSUBSCRIBE", channel]:
+                self._channels[channel].pop(client, None)
+                return [b"sunsubscribe", channel, 0]
+            case [b"CONFIG", b"GET", *names]:
+                return _configs(names)
+            case [b"CLIENT", b"SETNAME", _] | [b"PING"]:
+                return b"OK"
+        return self._command(*words)
+
+    def _command(self, *words: bytes) -> Any:
+        name = words[0]
+        if name == b"INFO":
+            lag_s = 0 if self.acked is None else time.monotonic() - self._stalled_s
+            replica = f"slave0:ip={REPLICA},port={PORT},state=online,offset={self.acked or self.offset},lag={lag_s:.0f}"
+            return self._info("role:master", f"connected_slaves:{self.has_replica:d}", *[replica] * self.has_replica)
+        if name not in WRITES:
+            return super()._command(*words)
+        if self.is_full and name in GROWING and not self._has_written:
+            raise RuntimeError(OOM)
+        self._has_written, reply = True, super()._command(*words)
+        self.offset += bool(reply) or name in (b"HSET", b"HINCRBY", b"ZADD")  # else it has changed nothing
+        return reply
+
+    def _load(self, source: bytes) -> bytes:
+        sha = hashlib.sha1(source).hexdigest().encode()
+        self._scripts[sha] = Script("", source.removeprefix(b"#!lua"), sha)
+        return sha
+
+    def _publish(self, channel: bytes, message: bytes) -> None:
+        for client in self._channels[channel]:
+            client.reply([b"smessage", channel, message])
+
+    def _info(self, *lines: str) -> bytes:
+        used = MAXMEMORY if self.is_full else MAXMEMORY // 100
+        common = ("redis_version:7.2.0", "cluster_enabled:0", f"maxmemory:{MAXMEMORY}", f"used_memory:{used}")
+        return "\r\n".join([*lines, *common, f"run_id:{self._id}", f"master_replid:{self._id}", ""]).encode()
+
+
+def _configs(names: list[bytes]) -> list[bytes]:
+    return [word for name in names if name in CONFIG for word in (name, CONFIG[name])]

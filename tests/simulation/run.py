@@ -1,0 +1,204 @@
+"""One run: start the clients of a load, cause faults, wait for a fixed time, and check that all work is done.
+
+    clients start ─► faults ─► writers stop ─► `SETTLE_S` ─► all stop ─► final reads ─► checkers
+
+Besides those of the checkers, it finds these anomalies:
+
+| anomaly | what it is |
+|---|---|
+| unfinished | at the end, a reader or a group has not reached the last record, or a transaction is open |
+| never-ends | a client, or the final read, has not ended in time |
+| client-failed | a client has ended with an exception, although it had started |
+| unhandled-error | the event loop has reported an exception that no code has handled |
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+from collections import Counter
+from dataclasses import dataclass
+from random import Random
+
+from redbroker import Consumer, TopicPartition
+from redbroker.config import Settings
+from redbroker.engine import Engine
+from tests.simulation import job_clients
+from tests.simulation.job_clients import FUNCTIONS
+from tests.simulation.nemesis import Nemesis
+from tests.simulation.repeatable import make_repeatable
+from tests.simulation.world import URL, Client, Lines, World, function_of
+from tests.system.faults.place import BURIED, COPIES, JOBS, ORDERS, PAYMENTS, RECEIPTS, TASKS
+from tests.system.faults.queue_clients import bounds_of
+from tests.system.faults.run import ALL, create, describe_jobs, epoch_ends, read_all
+from tests.system.faults.stream_clients import find_anomalies
+from tests.system.faults.verdict import Verdict
+
+FAULTS_S = 150.0
+QUIET_S = 10.0
+SETTLE_S = 75.0
+"""The bound for all work: a session of 45 s, the longest delay, and a jump of the clock."""
+END_S = 70.0
+COLLECT_S = 20.0
+
+
+@dataclass(frozen=True)
+class Load:
+    """Clients that share a topic, which is the first one. `rate`: records per second of each writer."""
+
+    topics: dict[str, int]
+    writers: tuple[str, ...]
+    others: tuple[str, ...]
+    rate: float
+
+
+LOADS = {
+    "groups": Load({ALL: 3}, ("sdk-writes", "engine-writes"), ("sdk-reads", "sdk-joins", "sdk-joins"), 4),
+    "transactions": Load({PAYMENTS: 3, RECEIPTS: 3}, ("sdk-transactions",), ("sdk-chains", "sdk-chains"), 6),
+    "handlers": Load({TASKS: 2, BURIED: 1}, ("tasks-writes",), ("sdk-handlers", "sdk-handlers"), 8),
+    "queues": Load(
+        {JOBS: 2}, ("jobs-writes", "delayed-writes"), ("engine-members", "engine-members", "sdk-members"), 2
+    ),
+    "functions": Load({FUNCTIONS: 2}, ("function-sends",), ("function-runs", "function-runs"), 3),
+    "streams": Load({ORDERS: 4, COPIES: 4}, ("orders-writes", "events-writes"), ("streams", "streams"), 4),
+}
+
+
+@dataclass
+class Outcome:
+    """The result of a run. `digest` is of its history, and of the time and the first words of each Redis command."""
+
+    seed: int
+    load: str
+    verdict: Verdict
+    faults: Counter[str]
+    seconds: float
+    commands: int
+    digest: str
+    history: bytes
+
+
+def load_of(seed: int) -> str:
+    """Neighbouring seeds have different loads."""
+    return list(LOADS)[seed % len(LOADS)]
+
+
+def preload() -> None:
+    """Import all that a run needs: classes that are imported later would not be repeatable."""
+    import redbroker.engine.assembly
+    import redbroker.engine.redis.storage  # noqa: F401
+
+    for load in LOADS.values():
+        for kind in (*load.writers, *load.others):
+            function_of(kind)
+
+
+def simulate(seed: int, faults_s: float = FAULTS_S) -> Outcome:
+    """Run a seed. Call it once in a process, after `preload`."""
+    make_repeatable(seed)
+    world, name = World(seed), load_of(seed)
+    logging.getLogger().handlers[:] = [world]
+    nemesis, began_s = Nemesis(world, Random(f"faults {seed}")), world.machine.now_s
+    collecting = world.main.create_task(collect_garbage())
+    try:
+        world.machine.run(world.main.create_task(direct(world, nemesis, LOADS[name], faults_s)))
+    except Exception as error:
+        world.verdict.add("never-ends" if isinstance(error, TimeoutError) else "run-failed", True, repr(error))
+        logging.getLogger().handlers.clear()
+        logging.exception("seed %d", seed)
+    collecting.cancel()
+    history = b"".join(world.lines)
+    world.network.digest.update(history)
+    digest, seconds = world.network.digest.hexdigest()[:16], world.machine.now_s - began_s
+    return Outcome(seed, name, world.verdict, nemesis.counts, seconds, world.network.commands, digest, history)
+
+
+async def collect_garbage() -> None:
+    """At the same moments in each run. What survives is not looked at again."""
+    while True:
+        await asyncio.sleep(COLLECT_S)
+        gc.collect()
+        gc.freeze()
+
+
+async def direct(world: World, nemesis: Nemesis, load: Load, faults_s: float) -> None:
+    """All steps of a run. An anomaly that is found on the way ends it."""
+    history, topic, loop = Lines(world, "nemesis"), next(iter(load.topics)), world.main
+    await create(URL, load.topics, {})
+    for kind in (*load.writers, *load.others):
+        world.start(kind, topic, load.topics[topic], load.rate)
+    await asyncio.sleep(3)
+    end_s = loop.time() + faults_s
+    while loop.time() < end_s:
+        await nemesis.round()
+        if not world.verdict.valid:
+            return
+    history.add("quiet", "ok")
+    await asyncio.sleep(QUIET_S)
+    for each in world.clients:
+        if each.kind in load.writers:
+            each.place.stop.set()
+    await asyncio.sleep(SETTLE_S)
+    history.add("settled", "ok")
+    async with asyncio.timeout(END_S):
+        await describe(world, load)
+    await stop(world, world.clients)
+    history.add("ended", "ok")
+    world.checker.check()
+    world.jobs.check()
+
+
+async def stop(world: World, clients: list[Client]) -> None:
+    """Stop clients as SIGTERM does. They finish no work that is left."""
+    for each in clients:
+        each.place.replaced = True
+        each.place.stop.set()
+    for _ in range(int(END_S)):
+        await asyncio.sleep(1 if clients else 0)
+    for each in clients:
+        world.anomaly("never-ends", each.place.name)
+
+
+async def describe(world: World, load: Load) -> None:
+    """Write to the history what Redis has, and what is not done."""
+    final, topic = Lines(world, "final"), next(iter(load.topics))
+    if topic == FUNCTIONS:
+        await job_clients.describe_jobs(URL, final, world.jobs.ids())
+        return
+    await read_all(URL, final, load.topics)
+    async with Engine.open(Settings(storage_url=URL, replicas=1)) as engine:
+        for name, partitions in load.topics.items():
+            for number in range(partitions):
+                bounds = await bounds_of(engine, await engine.topics.ensure(name), number)
+                if not bounds.last_stable_offset == bounds.high_watermark == bounds.log_end_offset:
+                    world.anomaly("unfinished", f"{name}:{number}: {bounds}")
+        if topic == ORDERS:
+            await find_anomalies(engine, final)
+    if topic == JOBS:
+        await describe_jobs(URL, final)
+    if topic in (ALL, PAYMENTS):
+        await describe_readers(world, final, topic, load.topics[topic])
+
+
+async def describe_readers(world: World, final: Lines, topic: str, count: int) -> None:
+    """The group has committed the last record of each partition, and the reader without a group has got it."""
+    group, partitions = f"{topic}-sdk", [TopicPartition(topic, each) for each in range(count)]
+    async with Consumer(storage=URL, group_id=group) as consumer:
+        committed = await consumer.committed(*partitions)
+    for partition in partitions:
+        log, found = f"{topic}:{partition.partition}", committed[partition]
+        last = max(world.checker.final[log].records)
+        if found is None or found.offset <= last:
+            world.anomaly("unfinished", f"{group} in {log}: {found}, but the last record is {last}")
+        else:
+            [end] = await epoch_ends(URL, topic, [(partition.partition, found.leader_epoch)])
+            final.add(
+                "committed", "ok", log=log, group=group, offset=found.offset, epoch=found.leader_epoch, epoch_end=end
+            )
+        for reader in [each.place.name for each in world.clients if each.kind == "sdk-reads"]:
+            got = [
+                records[-1][0] for by, name, records in world.checker.reads if (by, name) == (reader, log) and records
+            ]
+            if got[-1:] != [last]:
+                world.anomaly("unfinished", f"{reader} in {log}: {got[-1:]}, but the last record is {last}")

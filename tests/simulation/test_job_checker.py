@@ -1,0 +1,70 @@
+"""The checker of job functions finds each of its anomalies, and none in a right history."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.simulation.job_checker import JobChecker
+from tests.system.faults.verdict import Verdict
+
+Ops = list[dict[str, Any]]
+
+
+def op(at: float, f: str, type_: str = "ok", value: str = "a", **words: Any) -> dict[str, Any]:
+    return {"at": at, "f": f, "type": type_, "value": value, "id": value, **words}
+
+
+def sent(at: float, value: str = "a", answer: str = "ok", delay_s: float = 0, key: str | None = None) -> Ops:
+    return [op(at, "job", "invoke", value, delay_s=delay_s, key=key), op(at + 0.1, "job", answer, value)]
+
+
+def ran(at: float, value: str = "a") -> Ops:
+    return [op(at, "run", "invoke", value, attempt=1), op(at, "run", "ok", value)]
+
+
+def succeeded(at: float, value: str = "a") -> Ops:
+    result = {"value": value, "result": value.upper()}
+    return [*ran(at, value), op(at, "result", **result), op(300, "status", state="succeeded", **result)]
+
+
+def ended(state: str | None) -> Ops:
+    return [op(300, "status", state=state, result=None)]
+
+
+def jump(seconds: float) -> Ops:
+    return [op(2, "fault", "invoke", "", seconds=seconds), op(3, "healed", value="")]
+
+
+CANCELLED = [op(2, "cancel", "invoke"), op(2, "cancel")]
+HISTORIES: list[tuple[str | None, Ops]] = [
+    (None, sent(1, key="k") + sent(2, "b", "fail", key="k") + succeeded(3)),
+    (None, sent(1, delay_s=4) + CANCELLED + ended("cancelled")),
+    (None, sent(1, delay_s=4) + jump(2) + succeeded(4)),
+    ("unfinished-job", sent(1) + ended("waiting")),
+    ("unfinished-job", sent(1) + ended(None)),
+    ("doubled-job", [*sent(1), *succeeded(2), op(3, "run", "invoke", attempt=1, id="other")]),
+    ("doubled-job", sent(0, "b", key="k") + sent(1, answer="fail", key="k") + ran(2) + succeeded(3, "b")),
+    ("early-job", sent(1, delay_s=4) + succeeded(4)),
+    ("early-job", sent(1, delay_s=4) + jump(0.5) + succeeded(4)),
+    ("wrong-result", [*sent(1), *succeeded(2), op(3, "result", result="B")]),
+    ("wrong-result", [*sent(1), op(300, "status", state="succeeded", result="A")]),
+    ("changed-result", [*sent(1), *ran(2), *CANCELLED, op(3, "result", result="A"), *ended("cancelled")]),
+    ("needless-failure", sent(1) + ran(2) + ended("failed")),
+    ("needless-failure", sent(1) + ended("cancelled")),
+    ("cancelled-job-ran", sent(1, delay_s=4) + CANCELLED + succeeded(6)),
+    ("doubled-key", sent(1, key="k") + sent(2, "b", key="k") + succeeded(3) + succeeded(3, "b")),
+    ("refused-key", sent(1, key="k") + succeeded(2) + sent(200, "b", "fail", key="k")),
+    ("doubled-tick", [op(1, "tick", time_ms=2), op(1, "tick", time_ms=2, id="other")]),
+    ("no-tick", [*sent(1), *succeeded(2), op(400, "settled", value="")]),
+]
+
+
+@pytest.mark.parametrize(("anomaly", "history"), HISTORIES)
+def test_it_finds_exactly_this(anomaly: str | None, history: Ops) -> None:
+    checker = JobChecker(verdict := Verdict())
+    for each in sorted(history, key=lambda each: each["at"]):
+        checker.add(each)
+    checker.check()
+    assert list(verdict.fatal()) == ([anomaly] if anomaly else [])

@@ -1,0 +1,80 @@
+"""The simulation finds faults that are planted in a copy of the engine and the SDK, one at a time."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.simulation.test_runs import ROOT, simulated
+
+RUNS = 12
+COPY = "send_copy(self._sender_of(record), topic, record, headers, self._name(record))"
+
+
+class Planted(NamedTuple):
+    """A fault: in a file of `redbroker/`, `right` becomes `wrong`."""
+
+    load: str
+    file: str
+    right: str
+    wrong: str
+
+
+FAULTS = {
+    "a duplicate batch writes nothing that WAIT could cover": Planted(
+        "groups", "engine/lua/append.lua", "if duplicates > 0 then", "if false then"
+    ),
+    "acks=all does not wait for a slow replica": Planted(
+        "groups", "engine/redis/acked_pipeline.py",
+        "acked = count_acked(clients, self._count, names)\n        if names", "acked = len(clients)\n        if names",
+    ),
+    "consumers read beyond the high watermark": Planted(
+        "groups", "engine/log/watermark.py", "        if not self.replicas(partition):\n            partition.set_high",
+        "        if True:\n            partition.set_high",
+    ),
+    "an aborted transaction commits its offsets": Planted(
+        "transactions", "engine/lua/end_offsets.lua", "found == 'open' and commits == 1", "found == 'open'"
+    ),
+    "the SDK shows an aborted transaction that began in an earlier read": Planted(
+        "transactions", "client/consumer/aborted.py", "list(reversed(aborted))",
+        "[each for each in reversed(aborted) if batches and each.first_offset >= batches[0].base_offset]",
+    ),
+    "the SDK commits a failed record before its retry is stored": Planted(
+        "handlers", "client/app/processor.py", f"await {COPY}", f"__import__('asyncio').ensure_future({COPY})"
+    ),
+    "a member can acknowledge the job of another": Planted(
+        "queues", "engine/lua/acknowledge.lua", "to < offset or holder ~= owner or", "to < offset or"
+    ),
+    "a delayed job that is sent again is stored again": Planted(
+        "queues", "engine/lua/delay.lua", "if is_done(delayed, id) then return id end", ""
+    ),
+    "a commit of a stream task that is sent again runs again": Planted(
+        "streams", "engine/lua/commit_task.lua", "if tonumber(stored) == number then return 0 end", ""
+    ),
+    "the changes of a row pass each other in an internal topic": Planted(
+        "streams", "streams/pipeline.py", "keeps_order = operator not in delayed", "keeps_order = False"
+    ),
+}  # fmt: skip
+
+
+def test_each_fault_has_its_place_in_the_source() -> None:
+    for name, fault in FAULTS.items():
+        assert (ROOT / "redbroker" / fault.file).read_text().count(fault.right) == 1, name
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_800)
+@pytest.mark.parametrize("name", FAULTS)
+def test_the_simulation_finds_it(name: str, tmp_path: Path) -> None:
+    fault = FAULTS[name]
+    shutil.copytree(ROOT / "redbroker", tmp_path / "redbroker")
+    path = tmp_path / "redbroker" / fault.file
+    path.write_text(path.read_text().replace(fault.right, fault.wrong))
+    code, output = simulated(tmp_path, "--seed=0", f"--runs={RUNS}", f"--load={fault.load}", "--processes=1")
+    print(output)
+    assert code == 1
+    assert "repeat it: make simulate SEED=" in output
+    assert "run-failed" not in output and "client-failed" not in output  # a checker has found it

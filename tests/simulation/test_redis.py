@@ -1,0 +1,96 @@
+"""What the simulated Redis adds to that of `app.test()` is as on a real server."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from typing import Any
+
+import hiredis
+
+from tests.simulation.network import encoded
+from tests.simulation.redis import GROWING, WRITES, Redis
+from tests.support.clusters import a_master, in_step
+from tests.support.servers import Server
+
+WRITING = {
+    b"DEL": "DEL h", b"EXPIRE": "EXPIRE h 99", b"HDEL": "HDEL h f", b"HINCRBY": "HINCRBY h n 1", b"HSET": "HSET h f 1",
+    b"HSETNX": "HSETNX h g 1", b"LPOP": "LPOP l", b"LTRIM": "LTRIM l 0 0", b"PERSIST": "PERSIST h",
+    b"PEXPIRE": "PEXPIRE h 99000", b"RENAME": "RENAME s t", b"RPUSH": "RPUSH l a", b"SET": "SET s 1",
+    b"UNLINK": "UNLINK h", b"XADD": "XADD x 1-1 f v", b"XTRIM": "XTRIM x MINID 5", b"ZADD": "ZADD z 1 a",
+    b"ZREM": "ZREM z a", b"ZREMRANGEBYRANK": "ZREMRANGEBYRANK z 0 0", b"ZREMRANGEBYSCORE": "ZREMRANGEBYSCORE z 0 0",
+}  # fmt: skip
+GROW = "return redis.call('HSET', 'h', 'f', 1)"
+
+
+@dataclass
+class Client:
+    written: int = 0
+
+    def reply(self, value: Any) -> None:
+        raise AssertionError("it has no subscription")
+
+
+def simulated(redis: Redis, client: Client, *words: str) -> Any:
+    reader = hiredis.Reader()
+    reader.feed(encoded(redis.answer(client, [each.encode() for each in words])))
+    return reader.gets()
+
+
+def real_reply(server: Server, *words: str) -> Any:
+    try:
+        return server.command(*words)
+    except hiredis.ReplyError as error:
+        return error
+
+
+def kind(reply: Any) -> Any:
+    return str(reply).split()[0] if isinstance(reply, Exception) else reply
+
+
+def test_a_full_server_rejects_the_same_commands_and_scripts() -> None:
+    assert WRITING.keys() == WRITES >= GROWING
+    commands = [
+        *(each.split() for each in WRITING.values()), ["EVAL", GROW, "0"], ["EVAL", "#!lua\nreturn 1", "0"],
+        ["EVAL", f"redis.call('HDEL', 'h', 'none') {GROW}", "0"], ["EVALSHA", hashlib.sha1(b"other").hexdigest(), "0"],
+    ]  # fmt: skip
+    redis, client = Redis(), Client()
+    with Server() as server:
+        server.command("SET", "s", 1)
+        simulated(redis, client, "SET", "s", "1")
+        server.command("CONFIG", "SET", "maxmemory", 1)
+        redis.is_full = True
+        real = [kind(real_reply(server, *each)) for each in commands]
+    assert [kind(simulated(redis, client, *each)) for each in commands] == real
+    assert real.count("OOM") == len(GROWING) + 2
+
+
+def test_wait_covers_only_commands_of_its_connection_that_have_changed_something() -> None:
+    commands = [("HGET", "h", "f"), ("EVAL", "return redis.call('HDEL', 'h', 'none')", "0"), ("HSET", "h", "f", "1")]
+    redis = Redis()
+    redis.stop_confirming()
+    simulated(redis, Client(), "HSET", "h", "f", "1")
+    with a_master() as (master, replica):
+        in_step(master)
+        replica.stop()
+        master.command("HSET", "h", "f", 1)
+        real = [master.commands(each, ("WAIT", 1, 50))[1] for each in commands]
+        replica.cont()
+    found = []
+    for each in commands:
+        simulated(redis, client := Client(), *each)
+        found.append(redis.confirmed(client))
+    assert found == real == [1, 1, 0]
+
+
+def test_a_failover_loses_what_the_replica_lacks_and_the_scripts() -> None:
+    redis, client = Redis(), Client()
+    sha = simulated(redis, client, "SCRIPT", "LOAD", GROW).decode()
+    simulated(redis, client, "XADD", "x", "1-1", "f", "kept")
+    before = simulated(redis, client, "INFO").partition(b"master_replid:")[2]
+    redis.stop_copying()
+    simulated(redis, client, "XADD", "x", "1-2", "f", "lost")
+    redis.promote()
+    assert simulated(redis, client, "XRANGE", "x", "-", "+") == [[b"1-1", [b"f", b"kept"]]]
+    assert kind(simulated(redis, client, "EVALSHA", sha, "0")) == "NOSCRIPT"
+    assert before not in simulated(redis, client, "INFO")

@@ -1,0 +1,40 @@
+"""Fixed seeds find no anomaly, and each repeats its run exactly."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+
+def simulated(folder: Path, *arguments: str, **environment: str) -> tuple[int, str]:
+    """Exit code and output of the command. If `folder` has a `redbroker`, that one runs."""
+    environment = {**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": str(ROOT), **environment}
+    command = [sys.executable, "-m", "tests.simulation", *arguments]
+    ended = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    return ended.returncode, ended.stdout + ended.stderr
+
+
+@pytest.mark.timeout(900)
+def test_a_seed_of_each_load_has_no_anomaly_and_is_repeated_exactly(tmp_path: Path) -> None:
+    code, output = simulated(tmp_path, "--seed=0", "--faults-s=20", "--processes=1")
+    assert code == 0, output
+    digests = dict(re.findall(r"^ok +seed (\d+), .* digest (\w+)$", output, re.M))
+    assert len(set(digests.values())) == 6
+    code, output = simulated(tmp_path, "--seed=2", "--runs=1", "--faults-s=20", PYTHONHASHSEED="random")
+    assert (code, output.splitlines()[-1].rpartition(" ")[2]) == (0, digests["2"])
+    assert b'"fault"' in (tmp_path / "build" / "simulate" / "2.jsonl").read_bytes()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_800)
+def test_whole_runs_of_all_loads_are_repeated_exactly(tmp_path: Path) -> None:
+    first, second = (simulated(tmp_path, "--seed=6", f"--processes={count}") for count in (1, 2))
+    assert first[0] == 0, first[1]
+    assert sorted(first[1].splitlines()) == sorted(second[1].splitlines())

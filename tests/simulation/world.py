@@ -1,0 +1,138 @@
+"""All parts of one run: Redis, the clients in their processes, and the history that they write."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import logging
+import re
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from random import Random
+from typing import Any
+
+import orjson
+
+from redbroker.errors import KafkaError
+from tests.simulation import job_clients
+from tests.simulation.job_checker import JobChecker
+from tests.simulation.network import Network
+from tests.simulation.processes import Machine, Process
+from tests.simulation.redis import MASTER, PORT
+from tests.support.virtual_time import WALL_S
+from tests.system.faults.checker import Checker, Policy
+from tests.system.faults.clients import KINDS
+from tests.system.faults.history import History
+from tests.system.faults.place import ON_PURPOSE, Place
+
+URL = f"redis://{MASTER}:{PORT}"
+RESTART_S = 1.0
+OWN_KINDS = {"function-sends": job_clients.function_sends, "function-runs": job_clients.function_runs}
+
+
+def function_of(kind: str) -> Callable[[Place], Coroutine[Any, Any, None]]:
+    """What a client of this kind runs."""
+    if kind in OWN_KINDS:
+        return OWN_KINDS[kind]
+    module, _, name = KINDS[kind].partition(".")
+    return getattr(importlib.import_module(f"tests.system.faults.{module}"), name)
+
+
+@dataclass
+class Client:
+    """One process of a client."""
+
+    kind: str
+    place: Place
+    process: Process
+    task: asyncio.Task[None]
+
+
+class Lines(History):
+    """The history of one process. The checkers get each line at once."""
+
+    def __init__(self, world: World, by: str) -> None:
+        self.by, self._world = by, world
+
+    def write(self, line: bytes) -> None:
+        world, operation = self._world, orjson.loads(line)
+        world.lines.append(line)
+        world.checker.add(operation)
+        world.jobs.add(operation)
+        if operation["type"] == "ok" and operation["f"] not in ("open", "close"):
+            world.working.add(self.by)
+
+
+class World(logging.Handler):
+    """The parts. It also receives what processes log."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(logging.WARNING)
+        self.machine = Machine()
+        self.network = Network(self.machine, Random(f"network {seed}"))
+        self.checker = Checker((), Policy())
+        self.verdict = self.checker.verdict
+        self.jobs = JobChecker(self.verdict)
+        self.lines: list[bytes] = []
+        self.clients: list[Client] = []
+        self.working: set[str] = set()
+        self._numbers = Counter[str]()
+        self.wall_s = WALL_S
+        self.main = self.process("main")
+
+    def process(self, name: str) -> Process:
+        """A new process, with the right time."""
+        process = Process(self.machine, name)
+        process.connect = self.network.connect
+        process.set_exception_handler(lambda _, context: self.anomaly("unhandled-error", f"{name}: {context}"))
+        process.wall_s = self.wall_s
+        return process
+
+    def start(self, kind: str, topic: str, partitions: int, rate: float) -> None:
+        """Start a client."""
+        name = f"{kind}-{self._numbers[kind]}"
+        self._numbers[kind] += 1
+        place, process = Place(name, Lines(self, name), "", URL, topic, partitions, rate), self.process(name)
+        client = Client(kind, place, process, process.create_task(function_of(kind)(place)))
+        client.task.add_done_callback(lambda _: self._ended(client))
+        self.clients.append(client)
+
+    def kill(self, client: Client) -> None:
+        """As SIGKILL. What it has sent still arrives."""
+        self.clients.remove(client)
+        client.process.kill()
+        client.place.history.add("close", "ok")
+        for link in [each for each in self.network.links if each.process is client.process]:
+            link.abort()
+
+    def replace(self, client: Client) -> None:
+        """Start another process for one that has ended."""
+        self.start(client.kind, client.place.topic, client.place.partitions, client.place.rate)
+
+    def anomaly(self, name: str, example: str) -> None:
+        """Add an anomaly that no checker can see."""
+        Lines(self, "main").add("anomaly", "ok", name=name, example=without_addresses(example))
+
+    def emit(self, record: logging.LogRecord) -> None:
+        text = without_addresses(record.getMessage())
+        if record.exc_info and record.exc_info[1]:
+            text += f": {record.exc_info[1]!r}"
+        if not ON_PURPOSE.search(text):
+            name = getattr(asyncio._get_running_loop(), "name", "")
+            Lines(self, name).add("log", "info", level=record.levelname.lower(), text=text)
+
+    def _ended(self, client: Client) -> None:
+        """A client may only end when it should, or if Redis is away while it starts."""
+        error = asyncio.CancelledError() if client.task.cancelled() else client.task.exception()
+        self.kill(client)
+        if isinstance(error, KafkaError) and client.place.name not in self.working and not client.place.stop.is_set():
+            client.place.history.add("error", "info", error=str(error))
+            self.main.call_later(RESTART_S, self.replace, client)
+        elif error is not None:
+            self.anomaly("client-failed", f"{client.place.name}: {error!r}")
+
+
+def without_addresses(text: str) -> str:
+    """A text that is the same in each run."""
+    return re.sub(r" at 0x[0-9a-f]+", "", text)
