@@ -16,9 +16,9 @@ help:            ## show this list
 demo: .venv/.demo   ## send real flights through real clients while a worker is killed; KEEP=1: leave it running
 	@$(PY) -m examples.demo $(if $(KEEP),--keep) $(ARGS)
 
-# Tests often wait, so that six processes use two cores. Each takes whole files, whose tests share servers.
+# Tests often wait, so that eight processes use two cores. Each takes whole files, whose tests share servers.
 test: .venv/.test   ## run all tests; ARGS="-k fetch": run some
-	@$(PY) -m pytest -n 6 --dist loadfile $(ARGS)
+	@$(PY) -m pytest -n 8 --dist loadfile $(ARGS)
 
 # Together, these tests use every dependency of users.
 LOWEST := $(addprefix tests/, \

@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import signal
 from collections.abc import Iterator
+from gc import freeze
 from typing import Any
 
 import hypothesis
@@ -57,11 +58,18 @@ def nothing_frozen() -> Iterator[None]:
         yield
 
 
-@pytest.fixture(scope="module", autouse=True)
-def collected() -> Iterator[None]:
-    """End the Kafka clients that a module has left. Otherwise they connect to ports that later tests may use."""
-    yield
-    gc.collect()
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> Iterator[None]:
+    """End the Kafka clients that a module has left. Otherwise they connect to ports that later tests may use.
+
+    What survives is mostly caches and reports, so later collections need not look at it again.
+    """
+    try:
+        return (yield)
+    finally:
+        if nextitem is None or nextitem.path != item.path:
+            gc.collect()
+            freeze()
 
 
 class ByFile(LoadFileScheduling):

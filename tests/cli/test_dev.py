@@ -25,6 +25,7 @@ def is_running(pid: int) -> bool:
     return False
 
 
+@pytest.mark.usefixtures("new_python")
 def test_a_copy_may_be_killed_and_nothing_is_left_at_the_end(tmp_path: Path) -> None:
     def start() -> tuple[Process, list[int], str]:
         dev = Process("dev", "--copies", "3", "--port", "0", "--data-dir", str(tmp_path))

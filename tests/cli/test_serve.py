@@ -27,6 +27,7 @@ from tests.support.servers import Server
 pytestmark = pytest.mark.system
 
 
+@pytest.mark.usefixtures("new_python")
 def test_dev_serves_after_its_ready_line_and_exits_with_code_0(tmp_path: Path) -> None:
     dev = Process("dev", "--port", "0", "--http-port", "0", "--data-dir", str(tmp_path))
     try:
@@ -43,6 +44,7 @@ def test_dev_serves_after_its_ready_line_and_exits_with_code_0(tmp_path: Path) -
     assert (tmp_path / "appendonlydir").is_dir()
 
 
+@pytest.mark.usefixtures("new_python")
 def test_with_json_logs_every_line_is_json(tmp_path: Path) -> None:
     command = [*REDBROKER, "dev", "--port", "0", "--data-dir", tmp_path]
     env = {**os.environ, "REDBROKER_LOG_FORMAT": "json"}

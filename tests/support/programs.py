@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 
 
-def run_program(source: str, *arguments: str) -> str:
+def run_program(source: str, *arguments: str, python: Sequence[str] = (sys.executable,)) -> str:
     """Return what the program prints. It must end with code 0."""
     done = subprocess.run(
-        [sys.executable, "-c", source, *arguments], cwd=ROOT, timeout=60, capture_output=True, text=True, check=False
+        [*python, "-c", source, *arguments], cwd=ROOT, timeout=60, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
     return done.stdout

@@ -136,6 +136,7 @@ def the_worker_serves(places: list[str]) -> None:
 
 
 @pytest.mark.needs("openssl")
+@pytest.mark.usefixtures("new_python")
 def test_the_secure_worker_serves_only_clients_that_log_in(tmp_path: Path) -> None:
     """Run the commands of deploy/secure.yml with its environment and secrets on this machine."""
     shutil.copy(ROOT / "deploy" / "secrets.sh", tmp_path)

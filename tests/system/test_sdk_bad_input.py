@@ -13,7 +13,6 @@ import os
 import random
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -30,6 +29,7 @@ from redbroker.types import TopicPartition
 from tests.support.errors import raises_code
 from tests.support.servers import Server
 from tests.support.waiting import until
+from tests.support.warm_python import WARM
 
 pytestmark = pytest.mark.system
 
@@ -198,7 +198,7 @@ class Service:
     """A process that handles `work`; `output` are its lines so far."""
 
     def __init__(self, url: str, how: str) -> None:
-        words = [sys.executable, "-c", SERVICE, url, how]
+        words = [*WARM, "-c", SERVICE, url, how]
         self.process = subprocess.Popen(words, stdout=subprocess.PIPE, text=True, cwd=ROOT, env={**os.environ})
         self.output: list[str] = []
         self._listening = asyncio.create_task(asyncio.to_thread(self._listen))
@@ -323,7 +323,7 @@ app.run()
 async def test_a_service_stops_in_time_while_redis_hangs(silent: Server, how: str) -> None:
     """Records that it could not commit are handled again."""
     process = subprocess.Popen(  # noqa: ASYNC220
-        [sys.executable, "-c", STUBBORN, silent.url], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+        [*WARM, "-c", STUBBORN, silent.url], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
         stderr=subprocess.PIPE, text=True, cwd=ROOT,
     )  # fmt: skip
     try:
@@ -368,7 +368,7 @@ async def test_a_service_stops_in_time_while_a_handler_thread_hangs(valkey: Serv
     async with Producer(other) as producer:
         await producer.send("work", b"x")
     process = subprocess.Popen(  # noqa: ASYNC220
-        [sys.executable, "-c", HANGS, valkey.url], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT
+        [*WARM, "-c", HANGS, valkey.url], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT
     )
     try:
         assert process.stdout is not None

@@ -6,7 +6,6 @@ import asyncio
 import os
 import signal
 import subprocess
-import sys
 import threading
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,6 +24,7 @@ from tests.support.reading import committed
 from tests.support.servers import Server
 from tests.support.type_checker import mypy_report
 from tests.support.waiting import until
+from tests.support.warm_python import WARM
 
 ROOT = Path(__file__).parents[3]
 
@@ -106,7 +106,7 @@ async def test_after_sigterm_the_app_finishes_and_commits_its_records_and_leaves
         for text in ("one", "two"):
             await sender.send("work", text)
         process = subprocess.Popen(  # noqa: ASYNC220
-            [sys.executable, "-c", SERVICE, valkey.url], stdout=subprocess.PIPE, text=True, cwd=ROOT, env={**os.environ}
+            [*WARM, "-c", SERVICE, valkey.url], stdout=subprocess.PIPE, text=True, cwd=ROOT, env={**os.environ}
         )
         try:
             assert process.stdout is not None

@@ -6,7 +6,6 @@ import asyncio
 import json
 import logging
 import subprocess
-import sys
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -19,6 +18,7 @@ from redbroker.client.connection import Connection
 from tests.support.reading import FIRST, append, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
+from tests.support.warm_python import WARM
 
 NOWHERE = "redis://localhost:1"
 TWICE = Retry(attempts=2, backoff_s=10)
@@ -309,7 +309,7 @@ async def test_a_record_that_kills_its_process_is_the_only_dead_letter(valkey: S
     async def restart() -> None:
         while True:
             if not processes or processes[-1].poll() is not None:
-                command = [sys.executable, "-c", SERVICE, valkey.unix_url]
+                command = [*WARM, "-c", SERVICE, valkey.unix_url]
                 with (tmp_path / "sizes").open("ab") as sizes:
                     processes.append(subprocess.Popen(command, stdout=sizes))  # noqa: ASYNC220
             await asyncio.sleep(0.05)

@@ -6,7 +6,6 @@ import asyncio
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +26,7 @@ from redbroker.machines.reconciliation import LEAVE
 from redbroker.types import TopicPartition
 from tests.support.servers import Server
 from tests.support.waiting import until
+from tests.support.warm_python import WARM
 
 ROOT = Path(__file__).parents[3]
 WORK = TopicPartition("work", 0)
@@ -160,7 +160,7 @@ async def test_a_record_that_kills_its_process_becomes_a_dead_letter(valkey: Ser
     codes = []
     while not codes or (codes[-1] and len(codes) < 5):
         ended = await asyncio.to_thread(
-            subprocess.run, [sys.executable, "-c", DIES, valkey.url], cwd=ROOT, env={**os.environ}, timeout=60,
+            subprocess.run, [*WARM, "-c", DIES, valkey.url], cwd=ROOT, env={**os.environ}, timeout=60,
             capture_output=True, text=True,
         )  # fmt: skip
         codes.append(ended.returncode)

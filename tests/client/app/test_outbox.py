@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import subprocess
-import sys
 from collections import Counter
 from typing import Any
 
@@ -20,6 +19,7 @@ from redbroker.errors import KafkaError
 from tests.support.reading import FIRST, append, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
+from tests.support.warm_python import WARM
 
 
 async def test_only_the_results_of_successful_attempts_are_stored() -> None:
@@ -228,7 +228,7 @@ async def test_every_record_has_one_result_despite_poison_and_killed_processes(v
             while True:
                 alive = [each for each in processes if each.poll() is None]
                 for _ in range(2 - len(alive)):
-                    command = [sys.executable, "-c", SERVICE, valkey.unix_url]
+                    command = [*WARM, "-c", SERVICE, valkey.unix_url]
                     processes.append(subprocess.Popen(command, stderr=subprocess.DEVNULL))  # noqa: ASYNC220
                 await asyncio.sleep(0.1)
 

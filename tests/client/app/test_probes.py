@@ -22,6 +22,7 @@ from redbroker.client.app.probes import routes, server, state
 from redbroker.config import Settings, host_and_port
 from tests.support.programs import run_program
 from tests.support.servers import Server, free_port, wait_until
+from tests.support.warm_python import WARM
 
 
 @pytest.fixture(autouse=True)
@@ -217,4 +218,4 @@ socket.create_server(("127.0.0.1", port)).close()
 
 
 def test_a_child_process_does_not_keep_the_port(valkey: Server) -> None:
-    run_program(FORKS, valkey.url, str(free_port()))
+    run_program(FORKS, valkey.url, str(free_port()), python=WARM)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import subprocess
-import sys
 from typing import Any
 
 import pytest
@@ -22,6 +21,7 @@ from tests.support.reading import FIRST, append, committed
 from tests.support.servers import Server
 from tests.support.transactions import begun
 from tests.support.waiting import until
+from tests.support.warm_python import WARM
 
 
 async def test_a_handler_is_cancelled_after_drain_s_and_its_record_handled_again(connection: Connection) -> None:
@@ -78,7 +78,7 @@ async def test_a_blocked_process_handles_no_records_of_its_lost_partition(
     async def handle(number: int) -> int:
         seen.append(number)
         if number == parallel - 1:
-            subprocess.run([sys.executable, "-c", TAKES_OVER, valkey.url], check=True, timeout=60)  # noqa: ASYNC221
+            subprocess.run([*WARM, "-c", TAKES_OVER, valkey.url], check=True, timeout=60)  # noqa: ASYNC221
             if fails:
                 raise ValueError(number)
         return number

@@ -7,7 +7,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import time
 from typing import Any
 from uuid import uuid4
@@ -26,6 +25,7 @@ from tests.support.errors import raises_code
 from tests.support.reading import FIRST, append, orders, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
+from tests.support.warm_python import WARM
 
 
 async def test_a_rebalance_takes_no_heartbeat_interval_and_calls_listeners(connection: Connection) -> None:
@@ -106,7 +106,7 @@ async def test_the_session_of_a_killed_process_expires_without_workers(valkey: S
             await killed.engine.workers.register("127.0.0.1", 9)
         async with reader(connection, "orders", group_id="billing") as consumer:
             await until(lambda: len(consumer.assignment()) == 4)
-            words = [sys.executable, "-c", MEMBER, valkey.unix_url]
+            words = [*WARM, "-c", MEMBER, valkey.unix_url]
             process = subprocess.Popen(words, stdout=subprocess.PIPE)  # noqa: ASYNC220
             assert process.stdout is not None
             with process.stdout as out:

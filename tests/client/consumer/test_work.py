@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import subprocess
-import sys
 from collections import Counter
 from typing import Any
 
@@ -18,6 +17,7 @@ from redbroker.errors import KafkaError
 from tests.support.reading import FIRST, append, committed, orders, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
+from tests.support.warm_python import WARM
 
 
 async def results(connection: Connection, count: int) -> list[bytes]:
@@ -204,7 +204,7 @@ asyncio.run(main())
 
 
 async def test_every_record_has_one_result_though_processes_are_killed(valkey: Server) -> None:
-    count, command = 3_000, [sys.executable, "-c", MEMBER, valkey.unix_url]
+    count, command = 3_000, [*WARM, "-c", MEMBER, valkey.unix_url]
     async with Connection(valkey.unix_url) as connection:
         topic = await orders(connection, partitions=4)
         for name in ("results", "copies"):

@@ -8,6 +8,7 @@ from redbroker.client.app.app import RedBroker
 from tests.support.command import command
 from tests.support.programs import run_program
 from tests.support.servers import Server
+from tests.support.warm_python import WARM
 
 
 async def test_a_worker_without_async_sends_other_jobs() -> None:
@@ -58,5 +59,5 @@ numbers.blocking.send(11)
 
 
 def test_a_program_sends_jobs_also_after_a_fork(valkey: Server) -> None:
-    run_program(PROGRAM, valkey.url)
+    run_program(PROGRAM, valkey.url, python=WARM)
     assert sorted(map(int, command("consume", "numbers", "--storage", valkey.url).lines)) == [*range(12)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 import threading
 from datetime import date
 from pathlib import Path
@@ -18,6 +17,7 @@ from redbroker.client.app.queues import job_processor
 from tests.support.servers import Server
 from tests.support.type_checker import mypy_report
 from tests.support.waiting import until
+from tests.support.warm_python import WARM
 
 
 def causes(letters: list[Any]) -> list[str]:
@@ -193,7 +193,7 @@ async def test_a_job_that_kills_its_process_has_only_the_attempts_of_its_functio
         jobs = [await function.send(number) for number in range(6)]
         ended = asyncio.ensure_future(asyncio.gather(*(each.result(100) for each in jobs), return_exceptions=True))
         while not ended.done():
-            process = await asyncio.create_subprocess_exec(sys.executable, "-c", KILLER, valkey.url, stdout=-1)
+            process = await asyncio.create_subprocess_exec(*WARM, "-c", KILLER, valkey.url, stdout=-1)
             output = asyncio.ensure_future(process.communicate())
             await asyncio.wait({ended, output}, return_when=asyncio.FIRST_COMPLETED)
             if process.returncode is None:

@@ -11,7 +11,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -29,6 +28,7 @@ from tests.support.engines import read_partition
 from tests.support.programs import ROOT
 from tests.support.servers import Server
 from tests.support.waiting import until
+from tests.support.warm_python import WARM
 
 QUICKLY = Retry(attempts=3, backoff_s=0.001)
 
@@ -326,7 +326,7 @@ async def service(valkey: Server, how: str, fork: str = "") -> AsyncIterator[Ser
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     pipes: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    command = sys.executable, "-c", SERVICE, valkey.url, f"127.0.0.1:{port}", fork
+    command = *WARM, "-c", SERVICE, valkey.url, f"127.0.0.1:{port}", fork
     process = await asyncio.create_subprocess_exec(*command, cwd=ROOT, process_group=0, **pipes)
     try:
         assert process.stdout

@@ -9,7 +9,6 @@ import itertools
 import logging
 import os
 import signal
-import sys
 import time
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator
@@ -29,6 +28,7 @@ from tests.support.engines import read_partition
 from tests.support.moving_address import MovingAddress
 from tests.support.servers import Server
 from tests.support.waiting import until
+from tests.support.warm_python import WARM
 
 ROOT = Path(__file__).parents[4]
 
@@ -379,7 +379,7 @@ async def worker_process(
 ) -> AsyncIterator[WorkerProcess]:
     arguments = map(str, (url, lock, drain_s, partitions, attempts))
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", PROGRAM, *arguments, stdout=PIPE, cwd=ROOT, env=os.environ
+        *WARM, "-c", PROGRAM, *arguments, stdout=PIPE, cwd=ROOT, env=os.environ
     )
     worker = WorkerProcess(process)
     try:
