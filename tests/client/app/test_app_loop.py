@@ -22,6 +22,7 @@ from redbroker.client.connection import Connection
 from redbroker.errors import KafkaError
 from tests.support.programs import run_program
 from tests.support.servers import Server, free_port
+from tests.support.warm_python import WARM
 
 ROOT = Path(__file__).parents[3]
 
@@ -67,19 +68,19 @@ async def test_any_event_loop_can_query() -> None:
 
 
 def test_an_app_runs_although_its_process_has_sent_before(valkey: Server) -> None:
-    """Threads go on to send meanwhile, and no call fails."""
+    """Threads go on to send meanwhile, and no call fails. The program ends when it has handled their jobs."""
     printed = run_program(
         """
 import logging, os, signal, sys, threading
 from redbroker import RedBroker
 
 app, handled, errors, ended = RedBroker(sys.argv[1]), [], [], threading.Event()
-mails = app.queue("mails", value=int)
+mails, last = app.queue("mails", value=int), threading.Lock()
 
 @mails.worker
 def deliver(number: int) -> None:
     handled.append(number)
-    if number == -1:
+    if 0 in handled and len(handled) > 500 and last.acquire(blocking=False):
         os.kill(os.getpid(), signal.SIGTERM)
 
 def send():
@@ -92,16 +93,16 @@ def send():
 mails.blocking.send(0)
 threads = [threading.Thread(target=send) for _ in range(4)]
 [each.start() for each in threads]
-threading.Timer(2, mails.blocking.send, [-1]).start()
 app.run()
 ended.set()
 [each.join() for each in threads]
 mails.blocking.send(2)
-print(0 in handled, len(handled) > 50, errors)
+print(errors)
 """,
         valkey.url,
+        python=WARM,
     )
-    assert printed == "True True []\n"
+    assert printed == "[]\n"
 
 
 def test_no_call_is_lost_while_the_app_stops_and_starts(valkey: Server) -> None:
@@ -310,7 +311,7 @@ asyncio.run(main())
 
 
 def test_a_process_forked_from_a_running_app_sends(valkey: Server) -> None:
-    assert run_program(FORKS, valkey.url) == "0 0\n"
+    assert run_program(FORKS, valkey.url, python=WARM) == "0 0\n"
 
 
 def test_a_process_that_was_forked_without_python_sends(valkey: Server) -> None:
@@ -490,6 +491,6 @@ def deliver(pause_s: float) -> None:
 mails.blocking.send(float(sys.argv[2]))
 app.run()
 """
-    command = [sys.executable, "-c", program, valkey.url, str(pause_s)]
+    command = [*WARM, "-c", program, valkey.url, str(pause_s)]
     done = subprocess.run(command, cwd=ROOT, timeout=30, capture_output=True, check=False)
     assert (done.stdout == b"ended\n", done.returncode == 0) == (ended, ended)

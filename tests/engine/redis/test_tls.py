@@ -16,6 +16,7 @@ from tests.support.certificates import Authority
 from tests.support.clusters import TlsServer
 from tests.support.servers import Server, wait_until
 from tests.support.storages import opened
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.needs("redis-server", "openssl")
 
@@ -66,8 +67,14 @@ async def test_a_cluster_may_report_addresses_that_its_certificates_lack(tmp_pat
             assert await storage.call(b"k", "SET", "k", 1) == b"OK"
             use_certificate("other.example.com")
             server.command("CLIENT", "KILL", "TYPE", "normal")
-            with pytest.raises(KafkaError, match="certificate is not valid for"):
-                await storage.call(b"k", "GET", "k")
+
+            async def names_the_certificate() -> bool:
+                """Until the next handshake has ended, the error names the lost connection."""
+                with pytest.raises(KafkaError) as error:
+                    await storage.call(b"k", "GET", "k")
+                return "certificate is not valid for" in str(error.value)
+
+            await until(names_the_certificate)
 
 
 async def test_a_port_without_tls_is_named(valkey: Server) -> None:
