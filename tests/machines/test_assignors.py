@@ -11,21 +11,26 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.machines.assignors import ASSIGNORS, Partitions, Subscriber, by_range, preferred, uniform
+from tests.support.subsets import subsets
 
 TOPICS = ("a", "b", "c", "d")
 
 counts = st.dictionaries(st.sampled_from(TOPICS), st.integers(1, 12), min_size=1)
+member_numbers = st.sets(st.integers(0, 30), min_size=1, max_size=8)
+some_topics = subsets(TOPICS, max_size=4)
+some_partitions = subsets([(topic, number) for topic in (*TOPICS, "gone") for number in range(16)])
 
 
 @st.composite
 def questions(draw: st.DrawFn, *, alike: bool = False) -> tuple[dict[str, Subscriber], dict[str, int]]:
     """Members and topics. `alike`: all members have the same subscription."""
     partitions = draw(counts)
-    names = draw(st.sets(st.integers(0, 30), min_size=1, max_size=8))
-    some = st.frozensets(st.sampled_from(sorted(partitions)))
-    everyone = draw(some)
+    names, everyone = draw(member_numbers), draw(some_topics)
     return {
-        f"m{name:02}": Subscriber(everyone if alike else draw(some), draw(st.none() | st.just(f"i{name}")))
+        f"m{name:02}": Subscriber(
+            (everyone if alike else draw(some_topics)).intersection(partitions),
+            f"i{name}" if draw(st.booleans()) else None,
+        )
         for name in names
     }, partitions
 
@@ -33,8 +38,7 @@ def questions(draw: st.DrawFn, *, alike: bool = False) -> tuple[dict[str, Subscr
 @st.composite
 def histories(draw: st.DrawFn, members: Mapping[str, Subscriber]) -> dict[str, Partitions]:
     """Any earlier target: it may contain deleted topics, former members, and partitions twice."""
-    some = st.frozensets(st.tuples(st.sampled_from((*TOPICS, "gone")), st.integers(0, 15)))
-    return draw(st.dictionaries(st.sampled_from((*members, "left")), some))
+    return {name: draw(some_partitions) for name in (*members, "left") if draw(st.booleans())}
 
 
 def expected(members: Mapping[str, Subscriber], partitions: Mapping[str, int]) -> set[tuple[str, int]]:

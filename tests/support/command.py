@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import io
 import os
 import subprocess
@@ -10,8 +11,12 @@ import sys
 from typing import Any, NamedTuple
 
 import orjson
+import typer.main
 
 from redbroker.cli import main
+
+# For each command line, typer evaluates all annotations of its group again. That is half of the time of most commands.
+typer.main.get_params_from_function = functools.cache(typer.main.get_params_from_function)
 
 REDBROKER = (sys.executable, "-m", "redbroker")
 """The first words of a command in a process of its own."""

@@ -280,7 +280,7 @@ async def test_a_session_that_is_evicted_meanwhile_is_an_error(server: Server, s
 
 
 async def test_a_right_that_is_lost_hides_the_records(server: Server) -> None:
-    async with Both(server, session=False) as both:
+    async with Both(server, session=False, max_wait_ms=5_000) as both:
         during = await both.ask(partial(deny, server.engine, "orders"), both.append)
         await both.append()
         for response in (during, await both.ask(partial(both.append, "refunds"))):

@@ -11,19 +11,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.machines.streams.assignor import Candidate, Task, Tasks, assign
+from tests.support.subsets import subsets
 
 IDS = ("0", "1", "2")
 TASK = ("0", 0)
 ONE = frozenset({TASK})
 
 counts = st.dictionaries(st.sampled_from(IDS), st.integers(1, 9), min_size=1)
-any_task = st.sampled_from([(name, number) for name in (*IDS, "gone") for number in range(10)])
-some_tasks = st.frozensets(any_task, max_size=4)
+TASKS = [(name, number) for name in (*IDS, "gone") for number in range(10)]
+some_tasks = subsets(TASKS, max_size=4)
 candidates = st.builds(
     Candidate,
     st.sampled_from("pqrs"),
     st.builds(Tasks, some_tasks, some_tasks),
-    st.dictionaries(any_task, st.integers(0, 3), max_size=3),
+    subsets([(task, count) for task in TASKS for count in range(4)], max_size=3).map(sorted).map(dict),
 )
 groups = st.dictionaries(st.sampled_from("abcdefg"), candidates, min_size=1)
 """Members with any history: they may have tasks that no longer exist, and tasks that others have, too."""

@@ -47,7 +47,7 @@ class Driver:
         self._engine, self._app = engine, app
         self._found: list[Output] = []
         self._internal: deque[ConsumerRecord] = deque()
-        self._offset = 0
+        self._offset, self._prepared = 0, ""
         self._tasks: dict[str, Task] = {}  # by topic
         self._shared = any(each.operation == "global_join" for each in app.topology.nodes)  # tasks read each other
         flow._add("capture", lambda task: Capture(self._found))
@@ -55,9 +55,11 @@ class Driver:
     async def start(self, name: str = "app") -> None:
         """Open the tasks, with the state that `commit` has stored under this name."""
         topology = self._app.topology
-        for topic in topology.sources:
-            await self._engine.topics.ensure(topic, 1)
-        await prepare(self._engine, name, topology)
+        if name != self._prepared:
+            for topic in topology.sources:
+                await self._engine.topics.ensure(topic, 1)
+            await prepare(self._engine, name, topology)
+            self._prepared = name
         for subtopology in topology.subtopologies():
             task = Task(self._engine, name, subtopology, 0, Clock())
             await task.open("test", lambda topic: True)
