@@ -22,6 +22,8 @@ from tests.support.quorum import Quorum, a_quorum
 from tests.support.s3 import S3Server
 from tests.support.servers import Server
 from tests.support.tools import need
+from tests.support.virtual_redis import VirtualRedis
+from tests.support.virtual_time import VirtualLoop
 
 pytest_plugins = ["pytester"]
 
@@ -105,9 +107,9 @@ def own_data_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 
 @pytest.fixture
-def anyio_backend() -> str:
+def anyio_backend(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
     """Async tests run on asyncio."""
-    return "asyncio"
+    return "asyncio", {"loop_factory": VirtualLoop} if request.node.get_closest_marker("virtual_time") else {}
 
 
 @pytest.fixture(scope="session")
@@ -118,10 +120,14 @@ def valkey_server() -> Iterator[Server]:
 
 
 @pytest.fixture
-def valkey(valkey_server: Server) -> Server:
+def valkey(request: pytest.FixtureRequest, valkey_server: Server) -> Iterator[Any]:
     """An empty standalone Valkey: `.url`, `.unix_url`, `.command(…)`."""
-    valkey_server.flush()
-    return valkey_server
+    if request.node.get_closest_marker("virtual_time"):
+        with pytest.MonkeyPatch.context() as patch:
+            yield VirtualRedis(patch)
+    else:
+        valkey_server.flush()
+        yield valkey_server
 
 
 @pytest.fixture(scope="session")

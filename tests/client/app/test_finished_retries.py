@@ -33,6 +33,7 @@ def service(url: str, topic: str = "orders", group: str = "billing") -> tuple[Re
     return app, seen
 
 
+@pytest.mark.virtual_time
 async def test_retries_that_are_done_are_deleted_regularly(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(finished_retries, "PURGE_S", 0.05)
     app, seen = service(valkey.url)
@@ -57,6 +58,7 @@ async def test_an_app_that_stops_leaves_only_retries_that_are_not_done(valkey: S
         assert await records_in(app.engine, "orders.billing.retry-1") == 1
 
 
+@pytest.mark.virtual_time
 async def test_retries_of_another_group_in_the_same_topic_stay(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     """Earlier versions used the same retry topic for the group `eu.billing` of `orders`."""
     monkeypatch.setattr(finished_retries, "PURGE_S", 0.05)

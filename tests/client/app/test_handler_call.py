@@ -217,6 +217,7 @@ async def test_jobs_join_the_transaction_also_those_for_later() -> None:
 
 
 @pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.virtual_time
 async def test_a_job_for_later_is_stored_once_if_the_commit_is_repeated(
     valkey: Server, fails: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -87,6 +87,7 @@ async def test_results_that_cannot_be_stored_yet_need_limited_memory(valkey: Ser
         await until(lambda: len(handled) == 20)
 
 
+@pytest.mark.virtual_time
 async def test_a_slow_handler_delays_only_its_own_partition(valkey: Server) -> None:
     app, free = RedBroker(valkey.url), asyncio.Event()
 
@@ -104,6 +105,7 @@ async def test_a_slow_handler_delays_only_its_own_partition(valkey: Server) -> N
         assert sorted(await values(consumer, 3)) == [b"0", b"2", b"4"]
 
 
+@pytest.mark.virtual_time
 async def test_a_slow_commit_is_not_repeated(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     app, responds = RedBroker(valkey.url), asyncio.Event()
     app.topic("results", value=int, partitions=1)

@@ -34,6 +34,7 @@ def service(url: str, **settings: Any) -> RedBroker:
     return app
 
 
+@pytest.mark.virtual_time
 async def test_the_retention_for_others_deletes_no_work(valkey: Server) -> None:
     async with service(valkey.url) as app:
         engine = app.connection.engine
@@ -53,6 +54,7 @@ async def test_the_retention_for_others_deletes_no_work(valkey: Server) -> None:
 
 
 @pytest.mark.parametrize(("others_ms", "kept_ms"), [("-1", -1), (str(90 * DAY_MS), 90 * DAY_MS)])
+@pytest.mark.virtual_time
 async def test_dead_letters_stay_at_least_as_long_as_other_records(
     valkey: Server, others_ms: str, kept_ms: int
 ) -> None:
@@ -63,6 +65,7 @@ async def test_dead_letters_stay_at_least_as_long_as_other_records(
         assert [each and each.retention_ms for each in found] == [kept_ms] * 3
 
 
+@pytest.mark.virtual_time
 async def test_topics_of_an_earlier_version_are_completed_but_what_was_set_on_them_stays(
     valkey: Server, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -98,6 +98,7 @@ async def test_a_blocked_process_handles_no_records_of_its_lost_partition(
     assert b"%d" % (parallel - 1) not in sent
 
 
+@pytest.mark.virtual_time
 async def test_a_restart_keeps_waiting_retries(connection: Connection) -> None:
     attempts: list[int] = []
 
@@ -124,6 +125,7 @@ async def test_a_restart_keeps_waiting_retries(connection: Connection) -> None:
 @pytest.mark.parametrize(
     "options", [{"retry": Retry(attempts=2, backoff_s=0), "dlq": "other"}, {}], ids=["fewer", "none"]
 )
+@pytest.mark.virtual_time
 async def test_waiting_retries_are_handled_after_retry_settings_change(valkey: Server, options: dict[str, Any]) -> None:
     seen: list[int] = []
 
@@ -245,6 +247,7 @@ async def test_no_exception_of_a_handler_stops_the_group(
     assert "Traceback" in caplog.text
 
 
+@pytest.mark.virtual_time
 async def test_a_slow_record_does_not_delay_other_partitions(valkey: Server) -> None:
     app, seen, gate = RedBroker(valkey.url), set[int](), asyncio.Event()
 

@@ -7,7 +7,6 @@ import os
 import signal
 import socket
 import subprocess
-import time
 from typing import Any
 from uuid import uuid4
 
@@ -24,6 +23,7 @@ from redbroker.types import TopicPartition
 from tests.support.errors import raises_code
 from tests.support.reading import FIRST, append, orders, reader, values
 from tests.support.servers import Server
+from tests.support.virtual_redis import block_loop
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
@@ -119,6 +119,7 @@ async def test_the_session_of_a_killed_process_expires_without_workers(valkey: S
             await until(lambda: len(consumer.assignment()) == 4, 20)
 
 
+@pytest.mark.virtual_time
 async def test_a_blocked_event_loop_is_logged(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
     settings = {"group_consumer_session_timeout_ms": 500, "group_consumer_heartbeat_interval_ms": 100}
     async with Connection(valkey.unix_url, **settings) as connection:
@@ -126,7 +127,7 @@ async def test_a_blocked_event_loop_is_logged(valkey: Server, caplog: pytest.Log
         async with reader(connection, "orders", group_id="billing") as consumer:
             await append(connection, topic, b"a")
             await until(lambda: consumer.health().state == "joined" and consumer.health().lag_records == 1)
-            time.sleep(0.7)  # noqa: ASYNC251 - blocks the event loop
+            block_loop(0.7)
             assert await consumer.getmany(timeout_ms=0) == [], "another member may own the partition"
             assert await values(consumer, 1) == [b"a"]
             await until(lambda: "the event loop was blocked" in caplog.text)
@@ -158,6 +159,7 @@ async def test_after_an_outage_of_redis_the_log_does_not_blame_the_event_loop(
     assert "event loop" not in caplog.text
 
 
+@pytest.mark.virtual_time
 async def test_a_member_that_was_removed_during_an_outage_logs_its_cause(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -182,6 +184,7 @@ async def test_a_member_that_was_removed_during_an_outage_logs_its_cause(
             await until(lambda: consumer.assignment())
 
 
+@pytest.mark.virtual_time
 async def test_a_response_that_waited_for_a_blocked_event_loop_does_not_extend_the_session(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -194,7 +197,7 @@ async def test_a_response_that_waited_for_a_blocked_event_loop_does_not_extend_t
             async def late(*words: Any) -> Any:
                 response = await handle(*words)
                 if not overdue:
-                    time.sleep(0.6)  # noqa: ASYNC251
+                    block_loop(0.6)
                     asyncio.get_running_loop().call_soon(lambda: overdue.append(consumer.membership.overdue))
                 return response
 
@@ -220,6 +223,7 @@ async def test_a_consumer_can_be_closed_while_a_poll_waits_for_the_group() -> No
             server.cont()
 
 
+@pytest.mark.virtual_time
 async def test_a_member_that_waits_for_a_killed_one_logs_it(
     connection: Connection, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -286,6 +290,7 @@ async def test_a_restart_of_a_static_member_causes_no_rebalance(connection: Conn
         assert listener.calls == calls
 
 
+@pytest.mark.virtual_time
 async def test_a_second_member_with_the_same_instance_id_is_rejected(connection: Connection, valkey: Server) -> None:
     topic = await orders(connection)
     async with static(connection, "pod-0", "orders") as first:
@@ -302,6 +307,7 @@ async def test_a_second_member_with_the_same_instance_id_is_rejected(connection:
         assert await epoch(connection) == before
 
 
+@pytest.mark.virtual_time
 async def test_a_killed_static_member_joins_again_after_its_session_expired(
     valkey: Server, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -220,6 +220,7 @@ async def test_a_cancelled_commit_is_resolved_by_the_next_transaction(connection
         assert [each[:-1] for each in found] == [each[:-1] for each in await committed(connection, "invoices")]
 
 
+@pytest.mark.virtual_time
 async def test_transactions_work_again_after_an_outage(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     transactions, unreachable = connection.engine.transactions, KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE)
 

@@ -32,6 +32,7 @@ from tests.support.failures import configured
 from tests.support.members import Member, enter_together
 from tests.support.servers import Server
 from tests.support.signs import still_waits, until_called
+from tests.support.virtual_redis import block_loop
 from tests.support.waiting import until
 
 FAST = {
@@ -218,6 +219,7 @@ async def test_the_partitions_of_an_expired_member_move(engine: Engine, valkey: 
     assert await error_of(silent.heartbeat()) is ErrorCode.UNKNOWN_MEMBER_ID
 
 
+@pytest.mark.virtual_time
 async def test_a_static_member_is_removed_when_its_session_expires(valkey: Server) -> None:
     async with opened(valkey, group_tend_ms=1_200) as engine:
         await engine.workers.register("h", 1)
@@ -258,6 +260,7 @@ async def test_an_unused_member_id_expires(engine: Engine) -> None:
 # --- failures and pauses do not remove members ------------------------------------------------------------
 
 
+@pytest.mark.virtual_time
 async def test_another_worker_continues_with_the_same_generation_and_assignment(valkey: Server) -> None:
     async with opened(valkey) as two:
         await two.workers.register("h", 2)
@@ -276,6 +279,7 @@ async def test_another_worker_continues_with_the_same_generation_and_assignment(
         assert int(head(valkey)["epoch"]) == generation
 
 
+@pytest.mark.virtual_time
 async def test_members_get_a_full_session_when_a_worker_takes_over(valkey: Server) -> None:
     async with opened(valkey) as one:
         member = Member(one.groups, "g", "a", session_timeout_ms=400)
@@ -289,6 +293,7 @@ async def test_members_get_a_full_session_when_a_worker_takes_over(valkey: Serve
 
 
 @pytest.mark.parametrize("with_workers", [True, False])
+@pytest.mark.virtual_time
 async def test_a_dead_member_leaves_although_processes_restart_all_the_time(valkey: Server, with_workers: bool) -> None:
     async with opened(valkey) as first:
         await Member(first.groups, "g", "dead", session_timeout_ms=800).enter()
@@ -354,16 +359,18 @@ async def test_members_stay_if_redis_was_paused() -> None:
             assert head(server)["phase"] == "Stable"
 
 
+@pytest.mark.virtual_time
 async def test_members_stay_if_the_worker_was_paused(engine: Engine) -> None:
     await engine.workers.register("h", 1)
     member = Member(engine.groups, "g", "a", session_timeout_ms=500)
     await member.enter()
     await asyncio.sleep(0.2)
-    time.sleep(1.3)  # noqa: ASYNC251
+    block_loop(1.3)
     await until_called(Maintenance, "round")
     assert await member.heartbeat()
 
 
+@pytest.mark.virtual_time
 async def test_members_stay_if_the_worker_was_paused_during_maintenance(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -376,7 +383,7 @@ async def test_members_stay_if_the_worker_was_paused_during_maintenance(
     maintenance._refresh_s = 0
 
     async def pause() -> None:
-        time.sleep(1.3)  # noqa: ASYNC251
+        block_loop(1.3)
 
     monkeypatch.setattr(engine.groups, "refresh_list", pause)
     await maintenance.round()
@@ -734,6 +741,7 @@ async def test_a_topic_that_changes_during_a_heartbeat_is_applied_by_the_next_on
     assert len(response.assigned) == 2
 
 
+@pytest.mark.virtual_time
 async def test_an_empty_share_group_stays(valkey: Server) -> None:
     """Its partitions have its progress. Other empty groups without offsets are deleted."""
     settings = {"offsets_retention_check_ms": 20, "group_tend_ms": 20, "group_share_session_timeout_ms": 500}

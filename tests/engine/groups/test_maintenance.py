@@ -82,6 +82,7 @@ async def test_a_streams_group_whose_last_session_has_ended_is_empty(
     assert await groups.delete(["g"]) == [None]
 
 
+@pytest.mark.virtual_time
 async def test_a_static_member_stays_until_its_session_ends_and_no_longer(
     worker: DirectWorker, valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -138,6 +138,7 @@ async def test_commits_reach_the_replicas_of_a_cluster(cluster: Any) -> None:
         assert [each[ORDERS].offset for each in found] == [1] * 9
 
 
+@pytest.mark.virtual_time
 async def test_a_commit_renews_the_session(engine: Engine) -> None:
     member = Member(engine.groups, "g", "a", session_timeout_ms=300)
     await member.enter()
@@ -203,6 +204,7 @@ def age(server: Server, group: str, minutes: int) -> None:
 EXPIRING = {"offsets_retention_minutes": 10, "offsets_retention_check_ms": 50, "group_tend_ms": 20}
 
 
+@pytest.mark.virtual_time
 async def test_a_group_that_was_empty_for_too_long_is_deleted(valkey: Server) -> None:
     async with opened(valkey, **EXPIRING) as engine:
         await engine.workers.register("h", 1)
@@ -224,6 +226,7 @@ async def test_a_group_that_was_empty_for_too_long_is_deleted(valkey: Server) ->
         assert (await engine.offsets.fetch("young"))[ORDERS].offset == 1
 
 
+@pytest.mark.virtual_time
 async def test_offsets_of_topics_that_members_read_do_not_expire(valkey: Server) -> None:
     async with opened(valkey, **EXPIRING) as engine:
         await engine.workers.register("h", 1)
@@ -251,6 +254,7 @@ async def test_offsets_of_a_deleted_topic_are_deleted_in_an_active_group(valkey:
         await until(lambda: valkey.command("HKEYS", "rb:{g:g}:offsets") == [b"orders:0"], 12)
 
 
+@pytest.mark.virtual_time
 async def test_the_retention_begins_when_the_last_member_leaves(valkey: Server) -> None:
     async with opened(valkey, **EXPIRING | {"offsets_retention_check_ms": 20}) as engine:
         await engine.workers.register("h", 1)

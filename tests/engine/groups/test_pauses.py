@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import time
+
+import pytest
 
 from redbroker.engine.groups.pauses import Pauses
+from tests.support.virtual_redis import block_loop
 
 
+@pytest.mark.virtual_time
 async def test_the_cause_is_what_took_most_of_the_time() -> None:
     pauses, lengths = Pauses(), list[float]()
     pauses.on_long_pause = lengths.append
@@ -15,7 +18,7 @@ async def test_the_cause_is_what_took_most_of_the_time() -> None:
     try:
         await asyncio.sleep(0.3)
         assert pauses.reason(10, "do this") == "Redis did not respond"
-        time.sleep(1.1)  # noqa: ASYNC251 - blocks the event loop
+        block_loop(1.1)
         assert pauses.reason(1.5, "do this").startswith("the event loop was blocked for 1.")
         assert pauses.reason(1.5, "do this").endswith(" s. Fix: do this")
         assert pauses.reason(10, "do this") == "Redis did not respond"

@@ -122,6 +122,7 @@ async def test_without_a_usable_topic_records_are_finished(
     assert reason in caplog.text
 
 
+@pytest.mark.virtual_time
 async def test_letters_that_could_not_be_written_are_written_later(
     engine: Engine, topic: Topic, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -62,6 +62,8 @@ async def test_a_release_and_a_new_record_end_the_wait(engine: Engine, topic: To
     assert await waiting == [2]
 
 
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("engine", ["memory"], indirect=True)
 async def test_records_of_a_member_that_died_come_back_when_the_lock_ends(engine: Engine, topic: Topic) -> None:
     await put(engine, topic, 0, 1)
     ann = Member(engine, topic)
@@ -187,6 +189,8 @@ async def test_the_last_attempt_is_alone_unless_records_fail_one_by_one(
     assert sizes == ([6, 6, 6] if one_by_one else [6, 6, 1])
 
 
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("engine", ["memory"], indirect=True)
 async def test_records_that_cannot_be_read_are_returned_for_a_while(
     engine: Engine, topic: Topic, monkeypatch: pytest.MonkeyPatch
 ) -> None:

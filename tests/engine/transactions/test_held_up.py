@@ -148,6 +148,7 @@ async def test_a_group_can_be_deleted_during_a_transaction(
     assert (await engine.offsets.fetch("billing", [ORDERS], stable=True))[ORDERS].offset == 8
 
 
+@pytest.mark.virtual_time
 async def test_without_workers_a_reader_ends_what_a_dead_process_has_left(engine: Engine, valkey: Server) -> None:
     topic = await engine.topics.create("orders", 1, {})
     async with Engine.open(Settings(storage_url=valkey.url)) as other:

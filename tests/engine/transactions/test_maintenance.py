@@ -46,6 +46,7 @@ async def until_state(producer: TransactionalProducer, state: str) -> None:
 
 
 @pytest.mark.parametrize("port", [0, 19_092], ids=["without workers", "worker"])
+@pytest.mark.virtual_time
 async def test_a_transaction_that_is_open_too_long_is_aborted(valkey: Server, port: int) -> None:
     async with opened(valkey, port) as engine:
         topic = await engine.topics.create("orders", 1, {})
@@ -79,6 +80,7 @@ async def test_clients_can_commit_after_an_outage_of_redis(monkeypatch: pytest.M
             await until_state(producer, COMPLETE_COMMIT)
 
 
+@pytest.mark.virtual_time
 async def test_another_worker_ends_the_transactions_of_a_dead_one(valkey: Server) -> None:
     """One is overdue, and the other is decided but has no markers."""
     async with opened(valkey, 19_092) as survivor:
@@ -101,6 +103,7 @@ async def test_another_worker_ends_the_transactions_of_a_dead_one(valkey: Server
         await until_state(TransactionalProducer(survivor, decided.name), COMPLETE_COMMIT)
 
 
+@pytest.mark.virtual_time
 async def test_ids_are_listed_as_long_as_they_exist(valkey: Server) -> None:
     async with opened(valkey, 19_092) as engine:
         await TransactionalProducer(engine).begin(timeout_ms=100)
@@ -110,6 +113,7 @@ async def test_ids_are_listed_as_long_as_they_exist(valkey: Server) -> None:
         await until(lambda: valkey.command("EXISTS", "rb:{meta}:transactional_ids") == 0)
 
 
+@pytest.mark.virtual_time
 async def test_many_short_time_outs_cost_little(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(maintenance, "CHECKS_PER_S", 5)
     async with opened(valkey, 19_092) as engine:

@@ -21,6 +21,7 @@ async def aborted(writer: TransactionalProducer) -> bool:
 
 
 @pytest.mark.parametrize("instance_id", [None, "one"])
+@pytest.mark.virtual_time
 async def test_the_transaction_of_an_expired_member_is_aborted(valkey: Server, instance_id: str | None) -> None:
     async with Connection(valkey.unix_url, group_tend_ms=100) as connection:
         topic = await orders(connection)

@@ -45,6 +45,7 @@ async def reason(sent: SentJob, then: Callable[[], Awaitable[object]] | None = N
     return str(error.value)
 
 
+@pytest.mark.virtual_time
 async def test_a_cancelled_job(jobs: Queue[str]) -> None:
     engine = jobs.app.engine
     topic = engine.topics.all()["jobs"]
@@ -70,6 +71,7 @@ async def test_nothing_is_stored_for_cancelled_jobs_without_a_result(jobs: Queue
     assert valkey.command("KEYS", "*:result") == []
 
 
+@pytest.mark.virtual_time
 async def test_another_job_with_the_same_unique_text(jobs: Queue[str]) -> None:
     engine = jobs.app.engine
     first = await jobs.send("a", unique="one", delay="1h")
@@ -92,6 +94,7 @@ async def test_another_job_with_the_same_unique_text(jobs: Queue[str]) -> None:
 
 
 @pytest.mark.parametrize("delay", [None, 0.001])
+@pytest.mark.virtual_time
 async def test_a_job_that_is_deleted_or_skipped(jobs: Queue[str], delay: float | None) -> None:
     engine = jobs.app.engine
     topic = engine.topics.all()["jobs"]

@@ -78,6 +78,7 @@ async def test_processes_share_a_partition_and_each_job_runs_once(valkey: Server
         assert third.began == [(500, 1)], "all other jobs were acknowledged"
 
 
+@pytest.mark.virtual_time
 async def test_all_processes_run_the_jobs_of_one_partition_of_several(valkey: Server) -> None:
     first, second = (Service(valkey.url, partitions=4, concurrency=1) for _ in range(2))
     first.slow = second.slow = dict.fromkeys(range(20), 0.05)
@@ -139,6 +140,7 @@ async def test_a_compacted_topic_cannot_be_a_queue(valkey: Server) -> None:
             pass
 
 
+@pytest.mark.virtual_time
 async def test_locks_are_renewed_and_jobs_retried_even_if_the_clock_is_set_back(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,6 +159,7 @@ async def test_locks_are_renewed_and_jobs_retried_even_if_the_clock_is_set_back(
     assert first.began + second.began == [(1, 1), (2, 1), (2, 2)]
 
 
+@pytest.mark.virtual_time
 async def test_a_job_whose_lock_ended_is_cancelled_and_runs_elsewhere(
     valkey: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -228,6 +231,7 @@ async def test_without_redis_a_delayed_job_fails_after_delivery_timeout_ms() -> 
                     await numbers.send(1, delay=60)
 
 
+@pytest.mark.virtual_time
 async def test_jobs_that_wait_for_too_long_are_returned(valkey: Server) -> None:
     first, second = Service(valkey.url, concurrency=1, drain_s=0), Service(valkey.url, concurrency=100)
     first.slow = {1_000: 60}
@@ -240,6 +244,7 @@ async def test_jobs_that_wait_for_too_long_are_returned(valkey: Server) -> None:
             assert all(attempt == 1 for _, attempt in second.began)
 
 
+@pytest.mark.virtual_time
 async def test_a_busy_process_counts_the_jobs_that_wait(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "LOOK_S", 0.1)
     service = Service(valkey.url, concurrency=1, drain_s=0)
@@ -282,6 +287,7 @@ async def test_a_consumer_group_cannot_have_the_name_of_a_queue(valkey: Server) 
     assert "A consumer group has the name of the queue 'numbers'" in str(service.app.failure)
 
 
+@pytest.mark.virtual_time
 async def test_delayed_and_scheduled_jobs_run_once_over_several_processes(valkey: Server) -> None:
     services = [Service(valkey.url) for _ in range(3)]
     for each in services:
@@ -304,6 +310,7 @@ async def test_delayed_and_scheduled_jobs_run_once_over_several_processes(valkey
     assert sorted(each for each in ended() if each < 1000) == sorted([*range(50), 1])
 
 
+@pytest.mark.virtual_time
 async def test_schedules_continue_when_redis_has_lost_its_data(valkey: Server) -> None:
     service = Service(valkey.url)
     service.queue.every("1s", 1000, unique="each-second")

@@ -199,6 +199,7 @@ async def test_a_job_that_waits_for_its_next_attempt_or_fails_just_then_is_cance
 
 
 @pytest.mark.parametrize("dies", [False, True])
+@pytest.mark.virtual_time
 async def test_a_job_counts_as_running_only_while_a_process_has_it(
     valkey: Server, web: RedBroker, monkeypatch: pytest.MonkeyPatch, dies: bool
 ) -> None:
@@ -290,6 +291,7 @@ async def test_jobs_of_a_transaction_are_found_and_cancelled() -> None:
         assert [await each.cancel() and (await each.status()).state for each in jobs] == ["cancelled"] * 2
 
 
+@pytest.mark.virtual_time
 async def test_a_job_that_has_ended_without_a_result_has_failed(valkey: Server, web: RedBroker) -> None:
     service = Service(valkey.url)
     async with service.app.sending():
