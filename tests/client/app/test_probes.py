@@ -104,6 +104,19 @@ def test_an_app_is_alive_while_it_waits_for_redis_and_while_it_drains() -> None:
             assert service.get("/healthz")[0] == 503
 
 
+def test_what_an_app_sends_before_it_runs_does_not_count_as_its_start() -> None:
+    with Server() as redis:
+        service = Service(redis.url)
+        service.orders.blocking.send("wait")
+        redis.kill()
+        with service.running():
+            try:
+                service.wait_for("starting")
+            finally:
+                redis.start()
+            service.wait_for("ready")
+
+
 def test_a_stuck_handler_asks_for_a_restart_but_not_while_redis_is_unreachable() -> None:
     with Server() as redis, Service(redis.url, stuck_after_s=0.2).running() as service:
         service.handle("wait")

@@ -31,6 +31,8 @@ class ProbedApp(MeasuredApp, Protocol):
 
     @property
     def is_running(self) -> bool: ...
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None: ...
 
 
 class State(NamedTuple):
@@ -73,8 +75,9 @@ class Watch:
         return State("ready") if self.health["healthy"] else State("stuck", is_alive=False)
 
     def _look(self) -> None:
-        is_running, now_s = self._app.is_running, time.monotonic()
-        self._timer = asyncio.get_running_loop().call_later(LOOK_S if is_running else STARTING_LOOK_S, self._look)
+        loop, now_s = asyncio.get_running_loop(), time.monotonic()
+        is_running = self._app.is_running and self._app.loop is loop  # not in the thread of an earlier `blocking` call
+        self._timer = loop.call_later(LOOK_S if is_running else STARTING_LOOK_S, self._look)
         if not self._has_started or now_s - self._looked_s > LATE_S:  # Redis was not asked
             self._replied_s = now_s
         if is_running:
