@@ -150,7 +150,7 @@ def test_the_command_line_shows_moves_and_deletes_a_group(app: Application) -> N
     app.start("one")
     app.counts("one", "tea", 2)
     without_lag = re.compile(rf"{name}-lines (\d) 1 \S+ 1 0\b")
-    until(lambda: without_lag.findall(app.group("--describe --offsets --verbose")), ["0", "1"])
+    until(lambda: sorted(without_lag.findall(app.group("--describe --offsets --verbose"))), ["0", "1"])
     assert f"{name} Stable" in app.tool(GROUPS, "--list --state Stable")
     assert re.search(rf"{name} \S+ \(\d+\) sticky Stable (\d+) \1 1\b", app.group("--describe --state --verbose"))
     members = app.group("--describe --members --verbose")

@@ -174,9 +174,11 @@ async def test_a_topic_that_is_not_there_is_waited_for(valkey: Server, other: Co
 # --- partitions revoked while a handler runs --------------------------------------------------------------------------
 
 SERVICE = """
-import asyncio, logging, sys, time
+import asyncio, logging, signal, sys, time
 from redbroker import RedBroker
 
+continued = []
+signal.signal(signal.SIGCONT, lambda *_: continued.append(True))
 logging.basicConfig(stream=sys.stdout, level=logging.INFO, format="log %(message)s")
 app = RedBroker(
     sys.argv[1], group_consumer_session_timeout_ms=1_000, group_consumer_heartbeat_interval_ms=200, group_tend_ms=100
@@ -185,8 +187,8 @@ app = RedBroker(
 @app.topic("work", value=int, partitions=1).subscribe(group="g")
 async def handle(number: int) -> None:
     print("began", number, flush=True)
-    if sys.argv[2] == "blocks" and number == 1:
-        time.sleep(4)
+    while sys.argv[2] == "blocks" and number == 1 and not continued:
+        time.sleep(0.01)
     await asyncio.sleep(0.05)
     print("ended", number, flush=True)
 

@@ -292,6 +292,7 @@ async def test_delayed_and_scheduled_jobs_run_once_over_several_processes(valkey
     services = [Service(valkey.url) for _ in range(3)]
     for each in services:
         each.queue.every("1s", 1000, unique="each-second")
+    scheduled_s = time.monotonic()  # the schedule begins with the first app
     async with AsyncExitStack() as stack:
         for each in services:
             await stack.enter_async_context(each.app)
@@ -304,7 +305,7 @@ async def test_delayed_and_scheduled_jobs_run_once_over_several_processes(valkey
         await until(lambda: len([each for each in ended() if each < 1000]) == 51)
         assert time.monotonic() - began_s > 0.95
         await until(lambda: ended().count(1000) >= 3)
-        ran_s = time.monotonic() - began_s
+        ran_s = time.monotonic() - scheduled_s
         assert await first.cancel("each-second")
         assert ended().count(1000) <= ran_s + 2
     assert sorted(each for each in ended() if each < 1000) == sorted([*range(50), 1])
