@@ -70,7 +70,7 @@ def test_a_timeout_in_a_cancelled_task_on_debian() -> None:
     """Debian 12 has Python 3.11.2, where `asyncio.timeout` raises CancelledError."""
     packages = sysconfig.get_path("purelib")
     program = f"import sys; sys.path += ['.', {packages!r}]; from tests.test_timeouts import errors; print(errors())"
-    version = subprocess.run([DEBIAN, "-V"], capture_output=True, text=True, check=False).stdout
+    version = subprocess.getoutput(f"{DEBIAN} -V")
     if version.split(".")[:2] != ["Python 3", str(sys.version_info.minor)]:
         pytest.skip(f"{DEBIAN} cannot use these packages")
     done = subprocess.run([DEBIAN, "-c", program], capture_output=True, text=True, check=False)

@@ -90,10 +90,10 @@ SOUND = list(sound_requests())
 
 def decodes_or_rejects(frame: bytes) -> None:
     """Decode a frame. Fail on other exceptions, if it takes long, or if it needs much memory."""
-    began_s = time.perf_counter()
+    began_s = time.thread_time()
     with contextlib.suppress(CloseConnection):
         read_request(frame)
-    assert time.perf_counter() - began_s < 1
+    assert time.thread_time() - began_s < 1
 
 
 @given(st.binary(max_size=200))

@@ -20,6 +20,7 @@ import pytest
 from redbroker.config import Settings
 from redbroker.console.process import ConsoleProcess
 from tests.support.servers import Server, wait_until
+from tests.support.tools import need
 from tests.support.worker_process import WorkerProcess
 
 START_S = 90
@@ -50,7 +51,7 @@ def opened(url: str) -> httpx.Response:
 
 def children(pid: int) -> list[int]:
     """Return the ids of the child processes."""
-    found = subprocess.run(["ps", "--ppid", str(pid), "-o", "pid="], capture_output=True, text=True, check=False)
+    found = subprocess.run([need("ps"), "--ppid", str(pid), "-o", "pid="], capture_output=True, check=False)
     return [int(each) for each in found.stdout.split()]
 
 

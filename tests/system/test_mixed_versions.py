@@ -59,6 +59,7 @@ def test_a_rolling_update_and_the_way_back_lose_nothing(tmp_path: Path) -> None:
     assert outcome.verdict.counts["handled"] > 100
 
 
+@pytest.mark.needs("git")
 def test_the_name_of_a_missing_version_is_in_the_error() -> None:
     with pytest.raises(SystemExit, match=r"has no commit mistyped\. Fix: correct its name"):
         released("mistyped")

@@ -239,6 +239,7 @@ async def test_an_error_is_returned_at_once(worker: DirectWorker) -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.real_time("a Fetch from real masters must end within 0.5 s")
 async def test_the_error_of_an_unreachable_master_is_returned_at_the_end_of_the_wait(
     worker: DirectWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:

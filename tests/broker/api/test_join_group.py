@@ -59,6 +59,7 @@ async def test_only_the_leader_receives_the_members_and_their_metadata(workers: 
     assert all(not each.join_response.members for each in members if each is not leader)
 
 
+@pytest.mark.virtual_time
 async def test_after_a_member_has_left_the_others_rebalance_within_a_second(workers: list[DirectWorker]) -> None:
     leaver, stayer = await all_joined(workers)
     began = time.monotonic()

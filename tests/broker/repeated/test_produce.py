@@ -247,9 +247,9 @@ async def test_a_malformed_size_costs_no_time(client: Client, server: Server) ->
     await client.send(frame)
     [connection] = server.connections
     [repeated] = connection._learned.produces.values()
-    began_s = time.perf_counter()
+    began_s = time.thread_time()
     assert repeated.read([frame[: 8 + len(repeated.around)] + b"\xff" * 200_000]) is None
-    assert time.perf_counter() - began_s < 0.1
+    assert time.thread_time() - began_s < 0.1
 
 
 async def test_a_connection_remembers_no_large_requests(client: Client, server: Server) -> None:

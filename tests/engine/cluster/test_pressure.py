@@ -124,6 +124,7 @@ def test_the_used_memory_excludes_what_redis_excludes() -> None:
     assert memory_share(b"used_memory:90\r\nmaxmemory:0\r\n") is None
 
 
+@pytest.mark.real_time("a check of real masters must end within 0.5 s")
 async def test_an_unreachable_master_keeps_its_level_and_does_not_delay_the_others() -> None:
     with a_cluster(3, 0, "--cluster-node-timeout", "60000") as cluster:
         settings = Settings(storage_url=cluster.url, storage_timeout_ms=1_000, memory_check_ms=60_000)

@@ -75,6 +75,7 @@ def assignment(server: Server, group: str = "g") -> dict[str, str]:
 # --- joining ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.virtual_time
 async def test_one_member_gets_its_assignment_in_less_than_a_second(valkey: Server) -> None:
     async with opened(valkey, group_initial_rebalance_delay_ms=Settings().group_initial_rebalance_delay_ms) as engine:
         began_s = time.monotonic()

@@ -248,6 +248,7 @@ async def test_records_that_a_failover_loses_were_never_read_and_clients_detect_
             assert code_of(newer) is ErrorCode.UNKNOWN_LEADER_EPOCH
 
 
+@pytest.mark.real_time("a real replica must confirm within 0.9 s")
 async def test_a_leader_epoch_that_replicas_have_is_used_without_delay(log: Log, topic: Topic, master: Server) -> None:
     first = await put(log, topic, acks=-1)
     assert isinstance(first, Appended)

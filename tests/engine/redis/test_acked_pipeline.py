@@ -53,6 +53,7 @@ async def test_the_first_script_waits_for_a_slow_connection(
         assert await storage.run_acked(ONCE, keys_of("slow"), [1, b""], replicas=1, timeout_ms=5_000) == (1, 1)
 
 
+@pytest.mark.real_time("WAIT on a real server must end within 0.5 s")
 async def test_a_replica_that_hangs_is_not_counted_and_each_call_keeps_its_timeout(pair: tuple[Server, Server]) -> None:
     master, replica = pair
     async with opened(master.url) as storage:

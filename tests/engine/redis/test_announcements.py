@@ -93,6 +93,7 @@ async def test_a_late_reply_to_an_append_does_not_hide_a_later_announcement(
     assert await announcements.wait({ONE: 10}, 1, 0.1) is True
 
 
+@pytest.mark.real_time("a wait on a real subscription must end within 0.5 s")
 async def test_an_announcement_between_read_and_wait_is_not_missed(
     storage: RedisStorage, announcements: RedisAnnouncements
 ) -> None:

@@ -70,6 +70,7 @@ async def acked(storage: RedisStorage, key: str, number: int = 1, replicas: int 
     return int(count)
 
 
+@pytest.mark.real_time("a real server must end its wait within 0.4 s")
 async def test_all_named_copies_must_have_a_write(copies: list[Server], storage: RedisStorage) -> None:
     assert await acked(storage, "all") == 2
     with stopped(copies[2]):

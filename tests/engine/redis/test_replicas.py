@@ -169,6 +169,7 @@ async def test_replicas_count_if_their_master_lists_another_address_than_the_clu
             replica.cont()
 
 
+@pytest.mark.real_time("five writes with real replicas must take less than 0.5 s")
 async def test_a_replica_that_changes_its_address_is_counted_again() -> None:
     with a_cluster(1, 1) as cluster:
         master = cluster.master_of(0)

@@ -19,6 +19,8 @@ from redbroker.wire.records import Record, build_batch
 from tests.engine.shares.members import GROUP, SETTINGS, Member, collect, put
 from tests.support.servers import Server
 
+ON_TIME = pytest.mark.real_time("by the clock of a real server, no record may be 0.5 s late")
+
 
 @pytest.fixture
 async def topic(engine: Engine) -> Topic:
@@ -48,6 +50,15 @@ async def test_the_next_records_are_listed(engine: Engine, topic: Topic) -> None
     assert len({each.id for each in await engine.delayed.next(topic, 0, 5)}) == 3
 
 
+@pytest.mark.parametrize(
+    "engine",
+    [
+        pytest.param("memory", marks=pytest.mark.virtual_time),
+        pytest.param("valkey", marks=ON_TIME),
+        pytest.param("cluster", marks=[ON_TIME, pytest.mark.long]),
+    ],
+    indirect=True,
+)
 async def test_records_arrive_at_their_time_and_once(engine: Engine, topic: Topic) -> None:
     ann, ben = Member(engine, topic), Member(engine, topic, "ben")
     assert await ann.read() == await ben.read() == []

@@ -96,6 +96,7 @@ async def test_old_keys_stay_while_the_source_is_away() -> None:
     assert await keys.find("two"), "after an error, the next attempt is a minute later"
 
 
+@pytest.mark.real_time("a lookup beside a real HTTP request must end within 0.1 s")
 async def test_logins_share_one_load_and_do_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jwks, "TIMEOUT_S", 0.2)
     source = Source("one")
