@@ -17,8 +17,12 @@ demo: .venv/.demo   ## send real flights through real clients while a worker is 
 	@$(PY) -m examples.demo $(if $(KEEP),--keep) $(ARGS)
 
 # Tests often wait, so that eight processes use two cores. Each takes whole files, whose tests share servers.
-test: .venv/.test   ## run all tests; ARGS="-k fetch": run some
+test: .venv/.compiled ## run all tests; ARGS="-k fetch": run some
 	@$(PY) -m pytest -n 8 --dist loadfile $(ARGS)
+
+# Otherwise each of these processes would compile all tests. An error shows again when they run.
+.venv/.compiled: .venv/.test
+	@$(PY) -m pytest --collect-only >/dev/null 2>&1; touch $@
 
 # Together, these tests use every dependency of users.
 LOWEST := $(addprefix tests/, \
