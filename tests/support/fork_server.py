@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import gc
 import importlib
 import json
@@ -38,7 +39,7 @@ def serve(requests: socket.socket) -> tuple[dict[str, Any], list[int]]:
     """Return in each fork, with its request, when the process of the test has adopted it."""
     with requests:
         while True:
-            request, descriptors, _, _ = socket.recv_fds(requests, 1 << 20, 4)
+            request, descriptors, _, _ = socket.recv_fds(requests, 1 << 20, 6)
             if not request:
                 os._exit(0)
             if not (between := os.fork()):
@@ -53,8 +54,12 @@ def serve(requests: socket.socket) -> tuple[dict[str, Any], list[int]]:
             os.waitpid(between, 0)
 
 
-def enter(request: dict[str, Any], reply: int, *streams: int) -> None:
-    """Do what `subprocess.Popen` does in its child."""
+def enter(request: dict[str, Any], reply: int, net: int, mnt: int, *streams: int) -> None:
+    """Do what `subprocess.Popen` does in its child. Tests of faults have namespaces of their own."""
+    for name, namespace in (("net", net), ("mnt", mnt)):
+        if not os.path.samestat(os.stat(namespace), os.stat(f"/proc/self/ns/{name}")):
+            assert ctypes.CDLL(None).setns(namespace, 0) == 0
+        os.close(namespace)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)

@@ -37,7 +37,7 @@ execute_child = subprocess.Popen._execute_child
 def surroundings(environment: Any) -> tuple[object, ...]:
     """What Python reads before it runs any code, and what a fork cannot change."""
     variables = {name: value for name, value in environment.items() if name.startswith(("PYTHON", "LC_", "LANG", "TZ"))}
-    return variables, os.readlink("/proc/thread-self/ns/net"), os.getpid()
+    return variables, os.getpid()
 
 
 class Forks:
@@ -52,12 +52,13 @@ class Forks:
         """Return the id of a new process. It is an orphan for a moment, and then this process adopts it."""
         prctl = ctypes.CDLL(None).prctl
         reply, its_end = socket.socketpair()
-        with self._lock, reply:
+        with self._lock, reply, open("/proc/thread-self/ns/net") as net, open("/proc/thread-self/ns/mnt") as mnt:
             with its_end:
                 if self._server is None:
                     self.start()
                 prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-                socket.send_fds(self._requests, [json.dumps(request).encode()], [its_end.fileno(), *streams])
+                descriptors = [its_end.fileno(), net.fileno(), mnt.fileno(), *streams]
+                socket.send_fds(self._requests, [json.dumps(request).encode()], descriptors)
             pid = reply.recv(20)
             prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
         assert pid, "tests.support.fork_server has failed; fix: run it, and read its error"

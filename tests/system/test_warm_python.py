@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.programs import run_program
 from tests.support.warm_python import WARM
+from tests.system.faults.apart import NotPermitted, a_network
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems start new processes")
 
@@ -41,6 +42,16 @@ def test_a_fork_can_be_killed() -> None:
     with subprocess.Popen([*WARM, "-c", "input()"], stdin=PIPE) as process:
         process.kill()
         assert process.wait() == -signal.SIGKILL
+
+
+def test_a_fork_has_the_network_of_the_test() -> None:
+    program = "import os; print(os.readlink('/proc/self/ns/net'))"
+    outside = run_program(program, python=WARM)
+    try:
+        with a_network():
+            assert outside != run_program(program, python=WARM) == run_program(program)
+    except NotPermitted as why:
+        pytest.skip(str(why))
 
 
 def test_only_a_new_process_can_have_other_settings_of_python(monkeypatch: pytest.MonkeyPatch) -> None:
