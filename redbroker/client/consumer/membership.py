@@ -66,6 +66,8 @@ class Membership:
         self.fatal: KafkaError | None = None
         """The error that ended the membership."""
         self.last_error: KafkaError | None = None
+        self.in_transaction = asyncio.Lock()
+        """Held while a transaction with the id and epoch of this member is stored."""
         self._wakeup = Wakeup()
         self._owned_reported = True  # whether the group knows `owned`
         self._reconciling: asyncio.Task[None] | None = None
@@ -233,6 +235,10 @@ class Membership:
                 error,
             )
             await self._lose_partitions()
+            # After a failover, the group can give it the same epoch again. It would then accept the old transaction,
+            # whose records the member reads a second time.
+            async with self.in_transaction:
+                pass
         elif error.retriable:
             await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))
         elif error.code is ErrorCode.UNRELEASED_INSTANCE_ID and asyncio.get_running_loop().time() < unreleased_until_s:

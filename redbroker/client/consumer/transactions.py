@@ -67,7 +67,17 @@ class MemberTransactions:
         record that can never be stored. Then nothing is stored.
         """
         membership = self._of_consumer.membership
-        member_id, epoch = (membership.member_id, membership.epoch) if membership else ("", -1)
+        if membership is None:
+            await self._commit(records, offsets, "", -1)
+            return
+        member_id, epoch = membership.member_id, membership.epoch
+        async with membership.in_transaction:
+            await self._commit(records, offsets, member_id, epoch)
+
+    async def _commit(
+        self, records: Sequence[EncodedRecord], offsets: Mapping[TopicPartition, OffsetAndMetadata], member_id: str,
+        epoch: int,
+    ) -> None:  # fmt: skip
         topics = {each: self._of_consumer.topic_of(each) for each in offsets}
 
         def of_group() -> GroupOffsets:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import subprocess
 from collections import Counter
@@ -11,8 +12,10 @@ from typing import Any
 import pytest
 
 from redbroker.client.connection import Connection
+from redbroker.client.consumer.transactions import MemberTransactions
 from redbroker.client.errors import DeliveryError, Fenced, SerializationError
 from redbroker.client.producer.producer import Producer
+from redbroker.engine.keys import GroupKeys
 from redbroker.errors import KafkaError
 from tests.support.reading import FIRST, append, committed, orders, reader, values
 from tests.support.servers import Server
@@ -230,3 +233,36 @@ async def test_every_record_has_one_result_though_processes_are_killed(valkey: S
                 found = Counter(await values(consumer, count))
                 assert await consumer.getmany(timeout_ms=100) == []
             assert found == Counter(numbers)
+
+
+async def test_a_member_whose_epoch_a_failover_has_lost_stores_its_results_once(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its transaction waits meanwhile. When it joins again, it gets the same epoch."""
+    await orders(connection, b"a")
+    store, keys = MemberTransactions._store, GroupKeys(connection.settings.key_prefix, "g")
+
+    async def after_a_failover(*arguments: Any) -> None:
+        monkeypatch.undo()
+        lost = keys.state, keys.head, keys.sessions, keys.beats, keys.assignment
+        await connection.engine.storage.call(keys.state, "DEL", *lost)
+        assert consumer.membership is not None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(1):
+                await consumer.membership.next_response()  # if it has joined again
+                await until(lambda: consumer._partitions and consumer._partitions[FIRST].has_position)
+        await store(*arguments)
+
+    monkeypatch.setattr(MemberTransactions, "_store", after_a_failover)
+    async with Producer(connection) as producer, reader(connection, "orders", group_id="g") as consumer:
+        await append(connection, await connection.engine.topics.ensure("orders"), b"b")
+        seen = 0
+        async for work in consumer.transactions(producer, max_records=1):
+            [record] = work
+            work.send("results", record.value)
+            await work.commit()
+            seen += 1
+            if record.value == b"b":
+                break
+    assert await results(connection, 2) == [b"a", b"b"]
+    assert seen > 2  # the first transaction was rejected
