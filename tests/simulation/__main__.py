@@ -41,20 +41,20 @@ def positive(text: str) -> int:
     return int(text)
 
 
-def in_child(seed: int, faults_s: float, pipe: Connection) -> None:
+def in_child(seed: int, options: argparse.Namespace, pipe: Connection) -> None:
     """Run a seed, and end without cleaning up: the simulated processes still have their tasks."""
-    pipe.send(simulate(seed, faults_s))
+    pipe.send(simulate(seed, options.faults_s, traces=options.runs == 1))
     os._exit(0)
 
 
-def outcomes(seeds: Iterator[int], faults_s: float, processes: int) -> Iterator[Outcome]:
+def outcomes(seeds: Iterator[int], options: argparse.Namespace) -> Iterator[Outcome]:
     """Run seeds, and return each result when it is there."""
     forking, running = multiprocessing.get_context("fork"), {}
     try:
         while True:
-            for seed in itertools.islice(seeds, processes - len(running)):
+            for seed in itertools.islice(seeds, options.processes - len(running)):
                 ours, theirs = forking.Pipe(duplex=False)
-                child = forking.Process(target=in_child, args=(seed, faults_s, theirs), name=f"seed {seed}")
+                child = forking.Process(target=in_child, args=(seed, options, theirs), name=f"seed {seed}")
                 child.start()
                 theirs.close()
                 running[ours] = child
@@ -71,7 +71,7 @@ def outcomes(seeds: Iterator[int], faults_s: float, processes: int) -> Iterator[
             child.kill()
 
 
-def report(outcome: Outcome, faults_s: float, *, with_history: bool) -> None:
+def report(outcome: Outcome, faults_s: float) -> None:
     """Print a line for a run. If it has failed, also its anomalies, and the command that repeats it."""
     valid, counts = outcome.verdict.valid, outcome.verdict.counts
     print(
@@ -82,11 +82,14 @@ def report(outcome: Outcome, faults_s: float, *, with_history: bool) -> None:
     for finding in outcome.verdict.findings.values():
         if finding.fatal:
             print(f"       {finding.count} x {finding.name}: {finding.examples[0]:.600}")
-    if with_history or not valid:
+    if outcome.trace or not valid:
         path = HISTORIES / f"{outcome.seed}.jsonl"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(outcome.history)
         print(f"       history: {path}")
+        if outcome.trace:
+            path.with_suffix(".txt").write_text(outcome.trace)
+            print(f"       commands and replies: {path.with_suffix('.txt')}")
     if not valid:
         more = "" if faults_s == FAULTS_S else f' ARGS="--faults-s {faults_s:g}"'
         print(f"       repeat it: make simulate SEED={outcome.seed} RUNS=1{more}", flush=True)
@@ -105,8 +108,8 @@ def main() -> int:
     seeds = itertools.islice(seeds, options.runs or (None if options.minutes else len(LOADS)))
     preload()
     digests, faults, failed = {}, Counter[str](), 0
-    for outcome in outcomes(seeds, options.faults_s, options.processes):
-        report(outcome, options.faults_s, with_history=options.runs == 1)
+    for outcome in outcomes(seeds, options):
+        report(outcome, options.faults_s)
         digests[outcome.seed], failed = outcome.digest, failed + (not outcome.verdict.valid)
         faults += outcome.faults
         if failed and not options.all:

@@ -8,6 +8,7 @@ from random import Random
 from typing import Any
 
 from tests.simulation.network import Trouble
+from tests.simulation.processes import Process
 from tests.simulation.world import Client, Lines, World
 
 HELD_S = (0.05, 0.5, 2.0, 8.0)
@@ -16,6 +17,7 @@ SESSION_S, SESSION_CHANCE = 60.0, 0.05
 """A few pauses are longer than sessions."""
 BETWEEN_S = 2.0
 CALLBACKS_MAX = 60
+AFTER_WRITE_CHANCE, WRITES_MAX, WRITES_S = 0.7, 8, 2.0
 JUMP_S = 20.0
 LONG_JUMP_S = 3_000.0
 STEADY = ("events-writes",)
@@ -39,11 +41,13 @@ class Nemesis:
             self.failover, self.failover, self.failover, self.pause_replica, self.fill_memory, self.flush_scripts,
             self.jump_redis_clock, self.jump_all_clocks,
         ]  # fmt: skip
+        if dice.random() < 0.5:  # with few kinds, a certain pair of them is frequent
+            self._of_clients, self._of_redis = dice.sample(self._of_clients, 3), dice.sample(self._of_redis, 2)
 
     async def round(self) -> None:
         """Faults of clients, of Redis, or of both."""
         dice, clients = self._dice, [each for each in self._world.clients if each.kind not in STEADY]
-        of_clients, of_redis = dice.choice([(1, 0), (1, 0), (2, 0), (0, 1), (0, 1), (1, 1)])
+        of_clients, of_redis = dice.choice([(1, 0), (1, 0), (2, 0), (0, 1), (1, 1), (1, 1)])
         faults = [dice.choice(self._of_clients)(each) for each in dice.sample(clients, min(of_clients, len(clients)))]
         await asyncio.gather(*faults, *(dice.choice(self._of_redis)() for _ in range(of_redis)))
         self._history.add("healed", "ok")
@@ -65,10 +69,22 @@ class Nemesis:
             client.process.is_paused = False
 
     async def _at_some_await(self, client: Client) -> bool:
-        """Pause a process after some more of its callbacks. False if it has ended before."""
-        client.process.after(self._dice.randint(1, CALLBACKS_MAX), lambda: setattr(client.process, "is_paused", True))
-        while not (client.process.is_paused or client.process.is_dead):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+        """Pause a process after some more of its callbacks, or of its writes. False if it has ended before.
+
+        Most callbacks only poll. The moments between two writes are short, and most can go wrong there.
+        """
+        process, writes = client.process, iter(range(self._dice.randrange(WRITES_MAX), -1, -1))
+
+        def pause() -> None:
+            process.is_paused = True
+
+        if self._dice.random() < AFTER_WRITE_CHANCE:
+            self._network.troubles[process.name] = Trouble(on_write=lambda: next(writes, 0) or pause())
+            await until_paused(process, WRITES_S)
+            del self._network.troubles[process.name]
+        if not process.is_paused:
+            process.after(self._dice.randint(1, CALLBACKS_MAX), pause)
+            await until_paused(process, SESSION_S)
         return not client.process.is_dead
 
     # --- connections ---------------------------------------------------------------------------------------------
@@ -83,7 +99,7 @@ class Nemesis:
         await self._trouble("lose-replies", client, Trouble(loses_replies=True))
 
     async def break_connections(self, client: Client) -> None:
-        await self._trouble("break-connections", client, Trouble(breaks=self._dice.choice([0.03, 0.1, 0.3])))
+        await self._trouble("break-connections", client, Trouble(breaks=self._dice.choice([0.1, 0.3, 0.6])))
 
     async def _trouble(self, name: str, client: Client, trouble: Trouble) -> None:
         """It ends when the last late bytes have arrived."""
@@ -109,7 +125,7 @@ class Nemesis:
         for each in (self._world, *self._world.machine.processes):
             each.wall_s += by_s
 
-    async def _jump(self, name: str, process: Any, most_s: float) -> None:
+    async def _jump(self, name: str, process: Process, most_s: float) -> None:
         by_s = self._dice.uniform(-most_s, most_s)
         self._begin(name, process.name, seconds=by_s)
         process.wall_s += by_s
@@ -141,9 +157,9 @@ class Nemesis:
 
     async def fill_memory(self) -> None:
         self._begin("fill-memory", "redis")
-        self._redis.is_full = True
+        self._redis.used_share = self._dice.choice([0.99, 1])  # at first, only RedBroker rejects records
         await self._hold()
-        self._redis.is_full = False
+        self._redis.used_share = 0
 
     async def flush_scripts(self) -> None:
         self._begin("flush-scripts", "redis")
@@ -155,3 +171,10 @@ class Nemesis:
 
     async def _hold(self) -> None:
         await asyncio.sleep(self._dice.uniform(0, self._dice.choice(HELD_S)))
+
+
+async def until_paused(process: Process, timeout_s: float) -> None:
+    """Wait until a process is paused or has ended, but not for longer than this."""
+    end_s = process.time() + timeout_s
+    while not (process.is_paused or process.is_dead) and process.time() < end_s:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)

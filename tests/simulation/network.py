@@ -12,6 +12,7 @@ from typing import Any
 
 import hiredis
 
+from redbroker.engine.scripts import all_scripts
 from tests.simulation.processes import Machine, Process
 from tests.simulation.redis import MASTER, Redis
 
@@ -19,6 +20,7 @@ WAY_S = (0.0001, 0.002)
 """How long bytes need without a fault."""
 LATER_S = 1e-9
 """Timers with the same time have no order."""
+SCRIPTS = {each.sha: each.name.encode() for each in all_scripts()}
 
 
 @dataclass
@@ -27,23 +29,30 @@ class Trouble:
 
     requests_s, replies_s   they arrive up to so much later
     loses_replies           Redis runs commands, but a connection that gets a reply is silent from then on
-    breaks                  the chance that a connection breaks after Redis has run a command
+    breaks                  the chance that a connection breaks after Redis has run a write; a tenth after a read
+    on_write                is called after each write
     """
 
     requests_s: float = 0
     replies_s: float = 0
     loses_replies: bool = False
     breaks: float = 0
+    on_write: Callable[[], None] = lambda: None
 
 
 class Network:
-    """Redis with a process of its own, and all connections to it. `digest` has each command that it has run."""
+    """Redis with a process of its own, and all connections to it.
+
+    digest   of the time and the first words of each command that Redis has run
+    trace    if it is a list, it gets a line for each, with the reply
+    """
 
     def __init__(self, machine: Machine, dice: Random) -> None:
         self.dice, self.server, self.redis = dice, Process(machine, "redis"), Redis()
         self.links: dict[Link, None] = {}
         self.troubles: defaultdict[str, Trouble] = defaultdict(Trouble)
         self.is_down = False
+        self.trace: list[str] | None = None
         self.digest, self.commands = hashlib.sha256(), 0
         self.redis.on_acked = lambda: [self.server.call_soon(each.serve) for each in self.links]
 
@@ -57,9 +66,17 @@ class Network:
         protocol.connection_made(link)
         return link, protocol
 
-    def reset(self, process: Process | None = None) -> None:
-        """Break the connections of a process, or all."""
-        for link in [each for each in self.links if process in (None, each.process)]:
+    def note(self, process: Process, words: list[bytes], reply: Any) -> None:
+        """Redis has run a command."""
+        self.commands += 1
+        self.digest.update(b"%a %b" % (process.time(), b" ".join(words[:4])))
+        if self.trace is not None:
+            command = b" ".join(SCRIPTS.get(each, each[:200]) for each in words)
+            self.trace.append(f"{process.time():.5f} {process.name} {command!r:.1500} -> {reply!r:.500}\n")
+
+    def reset(self) -> None:
+        """Break all connections."""
+        for link in list(self.links):
             link.reset()
 
 
@@ -133,22 +150,22 @@ class Link(asyncio.Transport):
         """Run the commands that have arrived, up to a WAIT that must wait."""
         network, redis = self._network, self._network.redis
         while self._commands:
-            words = self._commands[0]
+            words, before = self._commands[0], self.written
             if words[0] != b"WAIT":
-                self.reply(redis.answer(self, words) if self._host == MASTER else redis.answer_as_replica(words))
-            elif redis.confirmed(self) >= int(words[1]) or timed_out:
-                self.reply(redis.confirmed(self))
-                if self._waiting is not None:
-                    self._waiting.cancel()
-                self._waiting, timed_out = None, False
-            else:
+                reply = redis.answer(self, words) if self._host == MASTER else redis.answer_as_replica(words)
+            elif (reply := redis.confirmed(self)) < int(words[1]) and not timed_out:
                 later = network.server.call_later
                 self._waiting = self._waiting or later(int(words[2]) / 1000, lambda: self.serve(timed_out=True))
                 return
-            self._commands.popleft()
-            network.commands += 1
-            network.digest.update(b"%a %b" % (network.server.time(), b" ".join(words[:4])))
-            if (chance := network.troubles[self.process.name].breaks) and network.dice.random() < chance:
+            elif self._waiting is not None:
+                self._waiting.cancel()
+                self._waiting, timed_out = None, False
+            self.reply(reply)
+            network.note(self.process, self._commands.popleft(), reply)
+            trouble, has_written = network.troubles[self.process.name], self.written != before
+            if has_written:
+                trouble.on_write()
+            if trouble.breaks and network.dice.random() < trouble.breaks / (1 if has_written else 10):
                 self.reset()
 
     def _received(self, data: bytes) -> None:

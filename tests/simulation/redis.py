@@ -41,13 +41,14 @@ class Redis(MemoryServer):
     """The master.
 
     offset      grows with each write
+    used_share  of its memory
     acked       up to where the replica has confirmed the writes; None while it confirms all at once
     on_acked    is called when that changes
     """
 
     def __init__(self) -> None:
         super().__init__(lambda: time.time_ns() // 1_000_000)
-        self.offset, self.is_full, self.has_replica = 1, False, True
+        self.offset, self.used_share, self.has_replica = 1, 0.0, True
         self.acked: int | None = None
         self.on_acked: Callable[[], None] = lambda: None
         self.publish = self._publish
@@ -56,6 +57,10 @@ class Redis(MemoryServer):
         self._has_written = False
         self._scripts: dict[bytes, Script] = {}
         self._channels: defaultdict[bytes, dict[Client, None]] = defaultdict(dict)
+
+    @property
+    def is_full(self) -> bool:
+        return self.used_share >= 1
 
     # --- faults --------------------------------------------------------------------------------------------------
 
@@ -167,7 +172,7 @@ class Redis(MemoryServer):
             client.reply([b"smessage", channel, message])
 
     def _info(self, *lines: str) -> bytes:
-        used = MAXMEMORY if self.is_full else MAXMEMORY // 100
+        used = int(MAXMEMORY * self.used_share)
         common = ("redis_version:7.2.0", "cluster_enabled:0", f"maxmemory:{MAXMEMORY}", f"used_memory:{used}")
         return "\r\n".join([*lines, *common, f"run_id:{self._id}", f"master_replid:{self._id}", ""]).encode()
 

@@ -67,7 +67,7 @@ LOADS = {
 
 @dataclass
 class Outcome:
-    """The result of a run. `digest` is of its history, and of the time and the first words of each Redis command."""
+    """The result of a run. `digest` is of its history and its Redis commands."""
 
     seed: int
     load: str
@@ -77,6 +77,7 @@ class Outcome:
     commands: int
     digest: str
     history: bytes
+    trace: str
 
 
 def load_of(seed: int) -> str:
@@ -94,10 +95,11 @@ def preload() -> None:
             function_of(kind)
 
 
-def simulate(seed: int, faults_s: float = FAULTS_S) -> Outcome:
+def simulate(seed: int, faults_s: float = FAULTS_S, *, traces: bool = False) -> Outcome:
     """Run a seed. Call it once in a process, after `preload`."""
     make_repeatable(seed)
     world, name = World(seed), load_of(seed)
+    world.network.trace = trace = [] if traces else None
     logging.getLogger().handlers[:] = [world]
     nemesis, began_s = Nemesis(world, Random(f"faults {seed}")), world.machine.now_s
     collecting = world.main.create_task(collect_garbage())
@@ -111,7 +113,8 @@ def simulate(seed: int, faults_s: float = FAULTS_S) -> Outcome:
     history = b"".join(world.lines)
     world.network.digest.update(history)
     digest, seconds = world.network.digest.hexdigest()[:16], world.machine.now_s - began_s
-    return Outcome(seed, name, world.verdict, nemesis.counts, seconds, world.network.commands, digest, history)
+    commands = world.network.commands
+    return Outcome(seed, name, world.verdict, nemesis.counts, seconds, commands, digest, history, "".join(trace or ()))
 
 
 async def collect_garbage() -> None:

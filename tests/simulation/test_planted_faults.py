@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 from typing import NamedTuple
@@ -76,5 +77,8 @@ def test_the_simulation_finds_it(name: str, tmp_path: Path) -> None:
     code, output = simulated(tmp_path, "--seed=0", f"--runs={RUNS}", f"--load={fault.load}", "--processes=1")
     print(output)
     assert code == 1
-    assert "repeat it: make simulate SEED=" in output
+    [seed] = re.findall(r"repeat it: make simulate SEED=(\d+) RUNS=1", output)
     assert "run-failed" not in output and "client-failed" not in output  # a checker has found it
+    (tmp_path / "right").mkdir()
+    code, output = simulated(tmp_path / "right", f"--seed={seed}", "--runs=1")
+    assert code == 0, output  # so it is this fault

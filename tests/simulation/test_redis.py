@@ -59,7 +59,7 @@ def test_a_full_server_rejects_the_same_commands_and_scripts() -> None:
         server.command("SET", "s", 1)
         simulated(redis, client, "SET", "s", "1")
         server.command("CONFIG", "SET", "maxmemory", 1)
-        redis.is_full = True
+        redis.used_share = 1
         real = [kind(real_reply(server, *each)) for each in commands]
     assert [kind(simulated(redis, client, *each)) for each in commands] == real
     assert real.count("OOM") == len(GROWING) + 2

@@ -39,7 +39,7 @@ async def sdk_writes(place: Place, key_of: Callable[[str], bytes] | None = None)
                     task = asyncio.create_task(one(value, partition))
                     waiting.add(task)
                     task.add_done_callback(waiting.discard)
-            await asyncio.sleep(place.partitions / place.rate)
+                await asyncio.sleep(1 / place.rate)
         await asyncio.gather(*waiting)
 
 
