@@ -211,6 +211,31 @@ static PyObject *newest_time(PyObject *Py_UNUSED(module), PyObject *const *args,
     return failed ? NULL : PyLong_FromLongLong(newest_ms);
 }
 
+static PyObject *count_headers(PyObject *Py_UNUSED(module), PyObject *buffer)
+{
+    Py_buffer data;
+    if (PyObject_GetBuffer(buffer, &data, PyBUF_SIMPLE) < 0)
+        return NULL;
+    const uint8_t *start = data.len > 0 ? data.buf : (const uint8_t *)"";
+    Cursor from = {start, start + data.len};
+    const char *begin;
+    int64_t total = 0, size, number;
+    while (from.at < from.end && read_varint(&from, &size) == 0 && size > 0 && size <= from.end - from.at) {
+        const uint8_t *stop = from.at++ + size;
+        if (read_varint(&from, &number) < 0 || read_varint(&from, &number) < 0 ||
+            read_bytes(&from, &begin, &number) < 0 || read_bytes(&from, &begin, &number) < 0 ||
+            read_varint(&from, &number) < 0 || number < 0 || number > from.end - from.at)
+            break;
+        total += number;
+        if (from.at > stop)
+            break;
+        from.at = stop;
+    }
+    PyErr_Clear(); /* the decoder reports it */
+    PyBuffer_Release(&data);
+    return PyLong_FromLongLong(total);
+}
+
 static int all_atomic(PyObject *fields)
 {
     for (Py_ssize_t each = 0; each < PyTuple_GET_SIZE(fields); each++)
@@ -443,6 +468,7 @@ static PyMethodDef FUNCTIONS[] = {
      "As record_set.join_columns, but the headers are encoded already."},
     {"newest_time", (PyCFunction)(void (*)(void))newest_time, METH_FASTCALL,
      "As record_set.newest_time, but raises ValueError instead of CORRUPT_MESSAGE."},
+    {"count_headers", count_headers, METH_O, "As record_set.count_headers."},
     {NULL, NULL, 0, NULL},
 };
 

@@ -26,3 +26,6 @@ def encode_records(
 
 def newest_time(data: bytes | bytearray | memoryview, count: int, first_ms: int, /) -> int:
     """As `record_set.newest_time`, but raises ValueError instead of CORRUPT_MESSAGE."""
+
+def count_headers(data: bytes | bytearray | memoryview, /) -> int:
+    """As `record_set.count_headers`."""

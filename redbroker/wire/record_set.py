@@ -13,6 +13,7 @@ one byte, so this case needs no function call.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -236,6 +237,29 @@ def newest_time(data: Buffer, count: int, first_ms: int) -> int:
         return compiled.newest_time(data, count, first_ms)
     except ValueError as error:
         raise malformed(str(error)) from None
+
+
+def count_headers(data: Buffer) -> int:
+    """How many headers the records state, up to the first malformed one. It creates no objects."""
+    if hasattr(compiled, "count_headers"):
+        return compiled.count_headers(data)
+    data, total, stop = bytes(data), 0, 0
+    with contextlib.suppress(IndexError, KafkaError):
+        while True:
+            size, pos = read_varint(data, stop)
+            if not pos < (stop := pos + size) <= len(data):
+                break
+            pos = read_varint(data, read_varint(data, pos + 1)[1])[1]
+            for _ in ("key", "value"):
+                size, pos = read_varint(data, pos)
+                pos += max(0, size)
+            count, pos = read_varint(data, pos)
+            if not 0 <= count <= len(data) - pos:
+                break
+            total += count
+            if pos > stop:
+                break
+    return total
 
 
 def _read_headers(data: bytes, pos: int) -> tuple[Sequence[tuple[str, bytes | None]], int]:

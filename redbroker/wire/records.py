@@ -29,7 +29,7 @@ from fastcrc import crc32
 
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.compression import CODECS, compress, decompress
-from redbroker.wire.record_set import Record, Shape, decode_records, join_records, split_records
+from redbroker.wire.record_set import Record, Shape, count_headers, decode_records, join_records, split_records
 
 __all__ = [
     "HEADER_BYTES", "BatchHeader", "Record", "batch_of_payload", "build_batch", "corrupt", "count_records",
@@ -47,6 +47,8 @@ LENGTH_END = 12  # bytes not counted by batchLength
 EPOCH_END = 16
 CRC_AT, CRC_END = 17, 21
 RECORDS_BYTES_MAX = 128 * 1024 * 1024
+ITEM_BYTES = 128
+"""About what a record or a header needs in memory. In a batch, a header can have two bytes."""
 
 HEADER = struct.Struct(">qiibIhiqqqhii")
 OFFSET_AND_EPOCH = struct.Struct(">qii")  # baseOffset, batchLength, partitionLeaderEpoch
@@ -201,12 +203,19 @@ def decode_batch(
 
 
 def read_payload(batch: Buffer, header: BatchHeader, bytes_max: int) -> tuple[Buffer, int | None]:
-    """The decompressed records, and the timestamp of all of them if the broker has set it."""
+    """The decompressed records, and the timestamp of all of them if the broker has set it.
+
+    `bytes_max` also limits the number of records and headers, but never to fewer than its default.
+    """
     if header.nbytes > len(batch):
         raise corrupt(f"{len(batch)} bytes of a record batch of {header.nbytes}")
     payload: Buffer = memoryview(batch)[HEADER_BYTES : header.nbytes]
     if header.codec or len(payload) > bytes_max:  # if it is too large, `decompress` raises
         payload = decompress(header.codec, payload, bytes_max)
+    if len(payload) > 2 * RECORDS_BYTES_MAX // ITEM_BYTES:
+        most = max(bytes_max, RECORDS_BYTES_MAX) // ITEM_BYTES
+        if header.count > most or header.count + count_headers(payload) > most:
+            raise corrupt(f"a batch with more than {most:,} records and headers. Fix: raise batch_bytes_max of the app")
     return payload, header.max_timestamp if header.log_append_time else None
 
 

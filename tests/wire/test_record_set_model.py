@@ -77,6 +77,12 @@ def agreed(
     """Decode with both decoders, and return their result: records or an error."""
     plain = tried(lambda: list(split_records(data, count, base_offset, first_ms, append_time_ms, shape)))
     assert tried(lambda: decode_records(data, count, base_offset, first_ms, append_time_ms, shape)) == plain
+    with pytest.MonkeyPatch.context() as patch:
+        stated = record_set.count_headers(data)
+        patch.setattr(record_set, "compiled", None)
+        assert stated == record_set.count_headers(data)
+    if isinstance(plain, list) and count > 0:
+        assert stated == sum(len(each[len(shape[1]) + 4]) for each in plain)
     view = memoryview(b"\0" + data)[1:]
     assert tried(lambda: decode_records(view, count, base_offset, first_ms, append_time_ms, shape)) == plain
     return plain

@@ -193,3 +193,17 @@ def test_random_bytes_after_a_header_raise_only_corrupt_message() -> None:
             malformed[dice.randrange(HEADER_BYTES, len(malformed))] = dice.getrandbits(8)
         with pytest.raises(KafkaError):
             list(iter_records(malformed, bytes_max=100_000))
+
+
+@pytest.mark.parametrize("is_compiled", [True, False])
+def test_records_and_headers_are_counted_before_they_are_created(
+    is_compiled: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("redbroker.wire.records.RECORDS_BYTES_MAX", 100 * 128)
+    if not is_compiled:
+        monkeypatch.setattr("redbroker.wire.record_set.compiled", None)
+    for count, headers in ((1, 100), (10, 10), (101, 0)):
+        batch = build_batch([Record(at, 0, b"k", None, [("", None)] * headers) for at in range(count)], "zstd")
+        with pytest.raises(KafkaError, match=r"more than 100 records and headers\. Fix: raise batch_bytes_max"):
+            next(iter_records(batch, bytes_max=5_000))
+        assert len(list(iter_records(batch, bytes_max=110 * 128))) == count

@@ -26,7 +26,7 @@ from redbroker.client.consumer import log_offsets
 from redbroker.client.consumer.assignment import Assignment
 from redbroker.client.consumer.commits import IN_TRANSACTION, Commits, Offsets
 from redbroker.client.consumer.config import ConsumerConfig, RebalanceListener, checked_topics
-from redbroker.client.consumer.fetch_buffer import FetchBuffer
+from redbroker.client.consumer.fetch_buffer import DECODED_BYTES, FetchBuffer
 from redbroker.client.consumer.fetcher import Fetcher
 from redbroker.client.consumer.freed_memory import keep_freed_memory
 from redbroker.client.consumer.health import Health, health_of
@@ -287,7 +287,10 @@ class Consumer:
         buffer, found = self._buffer, list[ConsumerRecord]()
         if not await self._poll(timeout_ms):
             return found
-        while len(found) < most and (buffer.records or buffer.fill(self._fetcher.on_taken, raising=False)):
+        most_bytes = buffer.decoded_bytes + DECODED_BYTES
+        while len(found) < most and (
+            buffer.records or (buffer.decoded_bytes < most_bytes and buffer.fill(self._fetcher.on_taken, raising=False))
+        ):
             found += buffer.take(most - len(found))
         return found
 

@@ -20,7 +20,8 @@ from redbroker.client.errors import BrokenBatchError
 from redbroker.client.types import ConsumerRecord
 from redbroker.errors import ErrorCode, KafkaError
 from redbroker.types import TopicPartition, record_name
-from redbroker.wire.records import decode_batch, read_header
+from redbroker.wire.record_set import decode_records
+from redbroker.wire.records import ITEM_BYTES, read_header, read_payload
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.config import ConsumerConfig
@@ -33,6 +34,8 @@ log = logging.getLogger(__name__)
 
 DECODED_RECORDS = 500
 """Batches are decoded until there are this many records. Then the event loop can run other tasks."""
+DECODED_BYTES = 32 * 1024 * 1024
+"""Or until they need this much memory: 500 small batches can contain gigabytes."""
 
 
 class FetchBuffer:
@@ -41,17 +44,19 @@ class FetchBuffer:
     records, index    the decoded records, and the index of the next one to return
     state             their partition
     finished          an event that is set when the caller has finished records
+    decoded_bytes     about how much memory all records have needed, so far
     skipped           number of records that could not be decoded, by topic
     """
 
     __slots__ = (
-        "_config", "_end_offset", "_in_progress", "_iterated_from", "_partitions", "finished", "index", "records",
-        "skipped", "state",
+        "_config", "_end_offset", "_in_progress", "_iterated_from", "_partitions", "decoded_bytes", "finished",
+        "index", "records", "skipped", "state",
     )  # fmt: skip
 
     def __init__(self, config: ConsumerConfig, partitions: dict[TopicPartition, PartitionState]) -> None:
         self._config, self._partitions = config, partitions
         self._in_progress: set[PartitionState] = set()
+        self.decoded_bytes = 0
         self.finished = asyncio.Event()
         self.skipped: Counter[str] = Counter()
         self._empty()
@@ -99,9 +104,11 @@ class FetchBuffer:
             self._iterated_from = self.index
             return True
         records: list[ConsumerRecord] = []
-        end = state.position
-        while state.batches and len(records) < DECODED_RECORDS:
-            decoded, end, state.error = decode(state.pop_batch(), state.partition, end, self._config, self.skipped)
+        end, most_bytes = state.position, self.decoded_bytes + DECODED_BYTES
+        while state.batches and len(records) < DECODED_RECORDS and (self.decoded_bytes < most_bytes or not records):
+            decoded, end, state.error = decode(
+                state.pop_batch(), state.partition, end, self._config, self.skipped, self._count
+            )
             records += decoded
             if state.error is not None:
                 state.batches.clear()
@@ -114,6 +121,9 @@ class FetchBuffer:
             return False
         self.records, self.index, self._iterated_from, self.state, self._end_offset = records, 0, 0, state, end
         return True
+
+    def _count(self, nbytes: int) -> None:
+        self.decoded_bytes += nbytes
 
     def take(self, count: int) -> Sequence[ConsumerRecord]:
         """Return up to `count` records. There must be at least one."""
@@ -178,11 +188,13 @@ class FetchBuffer:
 
 
 def decode(
-    stored: StoredBatch, partition: TopicPartition, position: int, config: ConsumerConfig, skipped: Counter[str]
-) -> tuple[list[ConsumerRecord], int, KafkaError | None]:
+    stored: StoredBatch, partition: TopicPartition, position: int, config: ConsumerConfig, skipped: Counter[str],
+    on_size: Callable[[int], object] = int,
+) -> tuple[list[ConsumerRecord], int, KafkaError | None]:  # fmt: skip
     """Return (records from `position` on, the offset after them, the error that ended decoding).
 
-    With `undecodable="skip"`, errors are logged and their records counted in `skipped`, by topic.
+    With `undecodable="skip"`, errors are logged and their records counted in `skipped`, by topic. `on_size` is called
+    with the memory that the records need.
     """
     try:
         header = read_header(stored.batch)
@@ -190,9 +202,10 @@ def decode(
         if header.control:
             return [], end, None
         shape = (ConsumerRecord, tuple(partition), (stored.leader_epoch,))
-        records: list[ConsumerRecord] = decode_batch(
-            stored.batch, header, stored.base_offset, shape, bytes_max=config.batch_bytes_max
-        )
+        payload, append_ms = read_payload(stored.batch, header, config.batch_bytes_max)
+        records = decode_records(payload, header.count, stored.base_offset, header.first_timestamp, append_ms, shape)
+        is_large = len(payload) > 2 * ITEM_BYTES * header.count  # otherwise each record has few headers
+        on_size(len(payload) + (ITEM_BYTES * sum(len(each.headers) for each in records) if is_large else 0))
     except KafkaError as error:
         end = stored.next_offset
         broken = BrokenBatchError(error, partition, stored.batch, stored.base_offset, end)

@@ -46,6 +46,17 @@ def iterate(buffer: FetchBuffer) -> int:
     return buffer.records[buffer.index - 1].offset
 
 
+@pytest.mark.parametrize("record", [Record(0, 0, None, bytes(60_000)), Record(0, 0, None, b"", [("", None)] * 500)])
+def test_few_batches_are_decoded_together_if_they_are_large(record: Record, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("redbroker.client.consumer.fetch_buffer.DECODED_BYTES", 100_000)
+    state, batch = partition(), build_batch([record], "zstd")
+    state.append([StoredBatch(batch, at, at + 1, 1) for at in range(9)], 9 * len(batch))
+    buffer = buffer_of(state)
+    for first in (0, 2):
+        assert fill(buffer)
+        assert [each.offset for each in buffer.take(9)] == [first, first + 1]
+
+
 # --- polled records ------------------------------------------------------------------------------------------------
 
 
