@@ -79,7 +79,7 @@ def _url(value: str) -> str:
 
 def _registry_url(value: str) -> str:
     """Reject what is not the URL of a schema registry."""
-    if not re.fullmatch(r"https?://\S+|mock://\S*", url := _url(value)):
+    if not re.fullmatch(r"https?://\S+(, +https?://\S+)*|mock://\S*", url := _url(value)):
         raise ValueError("expected a URL that begins with http:// or https://, or mock:// for a registry in memory")
     return url
 
@@ -408,8 +408,9 @@ class Settings(ClusterRules, InnerLimits):
         None,
         repr=False,
         then=_registry_url,
-        description="Confluent-compatible schema registry: http(s)://[USER:PASSWORD@]HOST:PORT. Apps need it for topics"
-        " with a schema. With it, the console, `consume` and `dlq show` decode such records.",
+        description="Confluent-compatible schema registry: http(s)://[USER:PASSWORD@]HOST:PORT, or several of its URLs"
+        " with commas between them. Apps need it for topics with a schema."
+        " With it, the console, `consume` and `dlq show` decode such records.",
     )
 
     # --- metrics -----------------------------------------------------------------------------------------------

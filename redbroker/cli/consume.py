@@ -168,11 +168,11 @@ def warn_of_registry(problem: str) -> None:
 
 
 def decoded_fields(schemas: SchemaValues, record: Record) -> dict[str, Any]:
-    """`decoded_key` and `decoded_value` for a JSON object, if these have a schema."""
+    """`decoded_key` and `decoded_value` for a JSON object, if these have a schema. Numbers keep their digits."""
     import orjson
 
-    parts = {"decoded_key": schemas.decoded(record.key), "decoded_value": schemas.decoded(record.value)}
-    return {name: orjson.loads(each.json) for name, each in parts.items() if each is not None}
+    parts = {f"decoded_{part}": schemas.decoded(record, part) for part in ("key", "value")}
+    return {name: orjson.Fragment(each.json.translate(None, b"\r\n")) for name, each in parts.items() if each}
 
 
 def report_open_transactions(reader: Reader) -> None:

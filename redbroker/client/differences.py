@@ -19,17 +19,26 @@ from pydantic import BaseModel
 __all__ = ["difference"]
 
 
-def difference(sent: Any, read: Any, path: str = "") -> str | None:
-    """The first part that differs, and how; None if there is none. Without its value, which may be secret."""
+def difference(sent: Any, read: Any, path: str = "", *, defaults: bool = False) -> str | None:
+    """The first part that differs, and how; None if there is none. Without its value, which may be secret.
+
+    defaults   a dict may be read with further keys, and without its `-type`: a schema has both
+    """
     try:
         if sent == read:
             return None
     except Exception:  # an array compares element by element and has no truth value
         return None if type(sent) is type(read) else _sentence(sent, read, path)
+    if defaults and isinstance(sent, Mapping) and isinstance(read, dict):
+        sent = {key: each for key, each in sent.items() if key != "-type" or key in read}
+        read = {key: each for key, each in read.items() if key in sent}
     if type(sent) is not type(read):
         return _sentence(sent, read, path)
     if isinstance(sent, datetime) and sent.tzinfo and read.tzinfo:  # in a repeated hour, `==` is false between zones
         return None if sent.astimezone(UTC) == read.astimezone(UTC) else _sentence(sent, read, path)
+    if isinstance(sent, datetime) and bool(sent.tzinfo) != bool(read.tzinfo):
+        has, read_as = ("a", "without") if sent.tzinfo else ("no", "with")
+        return f"{path or 'it'} has {has} time zone and would be read {read_as} one"
     if sent != sent and read != read:  # NaN
         return None
     ours, theirs = _parts(sent), _parts(read)
@@ -37,7 +46,10 @@ def difference(sent: Any, read: Any, path: str = "") -> str | None:
         return _sentence(sent, read, path)
     if ours.keys() != theirs.keys():
         return f"{path or 'it'} would be read with other {'keys' if isinstance(sent, Mapping) else 'items'}"
-    parts = (difference(value, theirs[name], f"{path}.{name}" if path else str(name)) for name, value in ours.items())
+    parts = (
+        difference(value, theirs[name], f"{path}.{name}" if path else str(name), defaults=defaults)
+        for name, value in ours.items()
+    )
     return next(filter(None, parts), None)
 
 

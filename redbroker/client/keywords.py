@@ -56,8 +56,9 @@ class ConnectionSettings(ClientSettings, total=False):
     cluster_id: str | None
     """Cluster id, reported to clients. If unset, it is created once and stored in Redis."""
     schema_registry_url: str | None
-    """Confluent-compatible schema registry: http(s)://[USER:PASSWORD@]HOST:PORT. Apps need it for topics with a schema.
-    With it, the console, `consume` and `dlq show` decode such records."""
+    """Confluent-compatible schema registry: http(s)://[USER:PASSWORD@]HOST:PORT, or several of its URLs with commas
+    between them. Apps need it for topics with a schema. With it, the console, `consume` and `dlq show` decode such
+    records."""
     worker_timeout_ms: int
     auto_create_topics: bool
     allow_auto_create_topics: bool

@@ -20,10 +20,11 @@ from pydantic_core import from_json, to_json
 from redbroker.client.differences import difference
 from redbroker.client.errors import DeserializationError
 from redbroker.client.types import ConsumerRecord
-from redbroker.streams.any_value import decode_value
-from redbroker.streams.serdes import Serde
+from redbroker.streams.any_value import decode_value, without_ids
+from redbroker.streams.serdes import SchemaSerde, Serde
 from redbroker.streams.windowed_key import WindowedKey, windowed
 from redbroker.types import record_name
+from redbroker.value_limits import limited
 
 __all__ = ["BYTES", "JSON", "STR", "decode_record", "serializer_for"]
 
@@ -55,6 +56,8 @@ def verified(read: Callable[[bytes], Any], *writers: Callable[[Any], bytes]) -> 
     record that consumers cannot decode would stop all of them.
     """
 
+    decode = limited(read)
+
     def encode(value: Any) -> bytes | None:
         if value is None:
             return None
@@ -62,7 +65,7 @@ def verified(read: Callable[[bytes], Any], *writers: Callable[[Any], bytes]) -> 
         for write in writers:
             try:
                 data = write(value)
-                problem = difference(value, read(data))
+                problem = difference(value, decode(data))
             except Exception as fault:
                 problem = reason(fault)
             if problem is None:
@@ -73,7 +76,7 @@ def verified(read: Callable[[bytes], Any], *writers: Callable[[Any], bytes]) -> 
             " Fix: use a type that JSON preserves, or a custom serializer for the field."
         )
 
-    return Serde(encode, lambda data: None if data is None else read(data))
+    return Serde(encode, decode)
 
 
 def _write_json(value: Any) -> bytes:
@@ -169,9 +172,12 @@ def decode_record(record: ConsumerRecord, key: Serde, value: Serde) -> ConsumerR
     """The record with its key and value decoded. Raises DeserializationError, which names the record and the part."""
     part = "key"
     try:
-        decoded_key = key.decode(record.key)
+        decoded_key = (
+            decode_value(key, record.key, record.headers) if type(key) is SchemaSerde else key.decode(record.key)
+        )
         part = "value"
-        return record._replace(key=decoded_key, value=decode_value(value, record.value, record.headers))
+        decoded = record._replace(key=decoded_key, value=decode_value(value, record.value, record.headers))
+        return decoded._replace(headers=without_ids(record.headers, key, value)) if record.headers else decoded
     except Exception as fault:
         name = record_name(record.topic, record.partition, record.offset)
         why = reason(fault).rstrip(".")  # first, because lists cut the text

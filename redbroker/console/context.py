@@ -46,14 +46,15 @@ class Console:
         """Wait a moment for the schemas of the records on a page. Returns why they are not decoded, or ""."""
         return await self.schemas.load(records, SCHEMAS_S)
 
-    def shown(self, data: bytes | None) -> Shown:
-        """How a key or value looks after that."""
-        found = self.schemas.decoded(data)
-        return Shown(data) if found is None else Shown(found.text, found.format)
+    def shown(self, record: Record, part: str) -> Shown:
+        """How the key or the value looks after that."""
+        found = self.schemas.decoded(record, part)
+        return Shown(getattr(record, part)) if found is None else Shown(found.text, found.format)
 
-    def listed(self, data: bytes | None) -> bytes | None:
-        """The text of a key or value for a row of a list; the same bytes if they are not decoded."""
-        return data if data is None or len(data) > LISTED_BYTES else self.schemas.text(data)
+    def listed(self, record: Record, part: str) -> bytes | None:
+        """The text of the key or the value for a row of a list; the same bytes if they are not decoded."""
+        data: bytes | None = getattr(record, part)
+        return data if data is None or len(data) > LISTED_BYTES else self.schemas.text(record, part)
 
     @property
     def engine(self) -> Engine:

@@ -113,7 +113,7 @@ async def topic_letters(request: Request) -> Response:
     return page(
         request, "letters.html", topic=topic, cause=cause, all=every, before=before, registry_problem=problem,
         rows=[
-            {"letter": each, "value": shown(console.listed(each.record.value)), "resent": is_resent(each)}
+            {"letter": each, "value": shown(console.listed(each.record, "value")), "resent": is_resent(each)}
             for _, each in rows
         ],
         causes=causes.most_common(CAUSES_MAX), counted_letters=len(wanted), waiting=waiting, sent=sent,
@@ -143,7 +143,7 @@ async def letter_page(
     return page(
         request, "letter.html", 400 if fault else 200, topic=topic, letter=found, resent=resent,
         registry_problem=await console.load_schemas([found.record]),
-        key=console.shown(found.record.key), value=console.shown(found.record.value), fault=fault,
+        key=console.shown(found.record, "key"), value=console.shown(found.record, "value"), fault=fault,
         editable=typed if fault else _editable(found.record.value),
         headers=[(name, shown(value)) for name, value in found.headers[:HEADERS_MAX]],
         may_resend=visitor.changes(Right.READ_TOPIC, topic.name)

@@ -13,6 +13,7 @@ import orjson
 
 from redbroker.console.matching import CHARS_MAX, EVERYTHING, Pattern, pattern
 from redbroker.errors import ErrorCode, KafkaError, UsageError
+from redbroker.value_limits import check_json
 
 if TYPE_CHECKING:
     from redbroker.console.context import Console
@@ -46,9 +47,9 @@ def field_pattern(console: Console, field: str, words: str, *, ignore_case: bool
     is_wanted = _comparison(words, wanted, str.lower if ignore_case else str)
 
     def matches(record: Record) -> bool:
-        decoded = schemas.decoded(record.value)
+        decoded = schemas.decoded(record, "value")
         try:
-            value = _loaded(decoded.json if decoded else record.value or b"", wanted)
+            value = _loaded(decoded.json if decoded else check_json(record.value or b""), wanted)
         except UNREADABLE:
             return False
         return any(map(is_wanted, contents(value, names, keys)))

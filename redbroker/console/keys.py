@@ -40,7 +40,11 @@ async def keys(request: Request) -> Response:
     messages = (await scan.page(MESSAGES, READ_S)).found
     counts = Counter((record.key, partition) for partition, record in messages)
     await console.load_schemas(record._replace(value=None) for _, record in messages)
-    rows = [(shown(console.listed(key)), partition, count) for (key, partition), count in counts.most_common(ROWS)]
+    by_key = {record.key: record for _, record in messages}
+    rows = [
+        (shown(console.listed(by_key[key], "key")), partition, count)
+        for (key, partition), count in counts.most_common(ROWS)
+    ]
     times = [record.timestamp for _, record in messages]
     return page(
         request, "keys.html", topic=topic, rows=rows, count=len(messages), different=len(counts),

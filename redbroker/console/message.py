@@ -96,8 +96,8 @@ async def message(request: Request) -> Response:
         headers_max=HEADERS_MAX,
         shown=shown,
         registry_problem=await console.load_schemas([found.record]),
-        key=console.shown(found.record.key),
-        value=console.shown(found.record.value),
+        key=console.shown(found.record, "key"),
+        value=console.shown(found.record, "value"),
         sent="sent" in request.query_params and from_console(request),
         **values,
     )

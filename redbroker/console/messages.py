@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
     from redbroker.console.context import Console
     from redbroker.engine.cluster.topic import Topic
+    from redbroker.wire.records import Record
 
 __all__ = ["routes"]
 
@@ -100,8 +101,8 @@ async def _part(console: Console, topic: Topic, query: Query) -> dict[str, Any]:
     full = got.found and found % ROWS == 0
     until = {partition: bound.high_watermark for partition, bound in bounds.items()}
 
-    def preview(data: bytes) -> str:
-        text = console.listed(data) or b""
+    def preview(record: Record, part: str) -> str:
+        text = console.listed(record, part) or b""
         return shown(text).preview_at(wanted.place(text))
 
     return {

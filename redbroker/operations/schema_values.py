@@ -12,6 +12,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.value_limits import check_json
+from redbroker.wire.schema_ids import FromHeader, head_of, with_id
+
 if TYPE_CHECKING:
     from redbroker.config import Settings
     from redbroker.schemas.readers import Readers
@@ -25,6 +28,7 @@ PAUSE_S = 30.0
 """After the registry has failed, no request is sent for this time."""
 UNKNOWN_MAX = 10
 """Unknown ids at which one `load` ends. Other binary data can begin with a zero, too."""
+PARTS = ("key", "value")
 NAMES = {"AVRO": "Avro", "PROTOBUF": "Protobuf", "JSON": "JSON Schema"}
 
 
@@ -61,7 +65,10 @@ class SchemaValues:
         """
         if self._readers is None:
             return ""
-        missing = Counter(data[:5] for each in records for data in _parts_of(each) if self._readers.is_missing(data))
+        missing = Counter(
+            FromHeader(head_of(data)) for each in records for part in PARTS
+            if (data := _part_of(each, part)) and self._readers.is_missing(data)
+        )  # fmt: skip
         end_s = math.inf if within_s is None else time.monotonic() + within_s
         while missing and self._now_s() - self._failed_s > PAUSE_S:
             if is_own := self._loading is None or self._loading.done():
@@ -74,60 +81,60 @@ class SchemaValues:
                 break
         return self._problem if missing else ""
 
-    def decoded(self, data: bytes | None) -> Decoded | None:
-        """A key or value after `load`; None if it has no schema, or does not match it."""
-        if self._readers is None or not data or data[0]:
+    def decoded(self, record: Record, part: str) -> Decoded | None:
+        """The key or the value after `load`; None if it has no schema, or does not match it."""
+        if self._readers is None or not (data := _part_of(record, part)):
             return None
         try:
-            found: Decoded = self._readers.read(bytes(data))
+            found: Decoded = self._readers.read(data)
         except Exception:
             return None
         return found
 
     def shown(self, record: Record) -> Record:
         """The record with the text of its key and value, as far as they can be decoded."""
-        return record._replace(key=self.text(record.key), value=self.text(record.value))
+        return record._replace(key=self.text(record, "key"), value=self.text(record, "value"))
 
-    def text(self, data: bytes | None) -> bytes | None:
+    def text(self, record: Record, part: str) -> bytes | None:
         """The decoded key or value, or else the same bytes."""
-        return data if (found := self.decoded(data)) is None else found.text
+        return getattr(record, part) if (found := self.decoded(record, part)) is None else found.text
 
-    async def _load(self, readers: Readers, missing: Counter[bytes]) -> None:
-        from redbroker.schemas.registry import UnavailableError
+    async def _load(self, readers: Readers, missing: Counter[FromHeader]) -> None:
+        from redbroker.schemas.registry import UnavailableError, UnreadableError
 
         self._problem, unknown = "", 0
         try:
             for head, _ in missing.most_common():
                 if unknown < UNKNOWN_MAX and readers.is_missing(head):
-                    unknown += not await readers.load(head)
+                    try:
+                        unknown += not await readers.load(head)
+                    except UnreadableError as error:  # only this schema is not shown
+                        self._problem, unknown = f"{error}.", unknown + 1
+                        readers.give_up(head, "cannot be used")
         except (UnavailableError, ImportError) as error:
             self._problem, self._failed_s = f"{error}.", self._now_s()
 
 
-def _parts_of(record: Record) -> list[bytes]:
-    """Key and value, if they may have a schema."""
-    return [bytes(data) for data in (record.key, record.value) if data and not data[0]]
+def _part_of(record: Record, part: str) -> bytes | None:
+    """The key or the value, beginning with its id if it has one."""
+    data = getattr(record, part)
+    return with_id(data if data is None else bytes(data), record.headers, part)
 
 
 def _reader_of(written: Written) -> Reader:
-    import orjson
-    from pydantic_core import to_json
+    from pydantic_core import from_json, to_json
 
     from redbroker.schemas.avro import Avro
     from redbroker.schemas.json_schema import JsonSchema
-    from redbroker.schemas.protobuf import Protobuf, plain_of
-    from redbroker.schemas.registry import UnavailableError
+    from redbroker.schemas.protobuf import Protobuf
+    from redbroker.schemas.protobuf_values import plain_of
 
     formats: dict[str, Callable[[], Schema]] = {"AVRO": Avro, "PROTOBUF": Protobuf, "JSON": JsonSchema}
-    name = NAMES[written.format]
-    try:
-        read = formats[written.format]()._reader(written)
-    except UnavailableError as error:  # only this schema is not shown
-        raise ValueError(error) from None
+    name, read = NAMES[written.format], formats[written.format]()._reader(written)
 
     def reader(data: bytes) -> Decoded:
         if written.format == "JSON":
-            value, text = orjson.loads(data), data
+            value, text = from_json(check_json(data), allow_inf_nan=False), data
         else:
             value = plain_of(read(data)) if written.format == "PROTOBUF" else read(data)
             text = to_json(value, bytes_mode="base64", inf_nan_mode="strings")

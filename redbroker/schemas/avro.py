@@ -1,4 +1,4 @@
-"""Avro. It calls fastavro as the serializers of confluent-kafka do, but prepares each schema only once."""
+"""Avro. fastavro writes and reads the bytes, which are those of Confluent's serializers."""
 
 from __future__ import annotations
 
@@ -7,14 +7,16 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any
 
-from redbroker.schemas.avro_empty_items import check_empty_items, has_empty_items
+from redbroker.errors import KafkaError
+from redbroker.schemas.avro_limits import check_of
+from redbroker.schemas.avro_reading import Resolution
+from redbroker.schemas.avro_types import Type, bare, parse
+from redbroker.schemas.avro_writing import Writing
+from redbroker.schemas.named import named
 from redbroker.schemas.registry import Written, library
 from redbroker.schemas.schema import Reader, Schema, json_text
 
 __all__ = ["Avro"]
-
-BYTES = ("bytes", {"type": "bytes"})
-"""With these schemas, Confluent's serializers write no length before the value."""
 
 
 class Avro(Schema):
@@ -35,64 +37,50 @@ class Avro(Schema):
         if text is not None and text[0] == '"':
             text = '{"type":' + text + "}"  # as confluent-kafka registers it
         super().__init__(text, subject, register)
-        self._avro, self._validation = library("fastavro"), library("fastavro.validation")
-        self._given = None if text is None else json.loads(text)
-        named: dict[str, Any] = {}
-        try:
-            self._parsed = None if text is None else self._avro.parse_schema(self._given, named)
-            if text is not None and ('"logicalType"' in text or has_empty_items(self._parsed, named)):
-                self._read_back = self._reader(Written(self._format, text, {}))
-        except Exception as error:
-            raise ValueError(f"The Avro schema is wrong: {type(error).__name__}: {error}. Fix: correct it.") from None
+        self._avro = library("fastavro")
+        if text is not None:
+            try:
+                self._avro.parse_schema(json.loads(text))  # the app's own schema must be flawless
+                self._type = parse(text)
+                self._bare, writing = self._avro.parse_schema(bare(self._type)), Writing()
+                self._prepare, self._has_choices = writing.of(self._type), writing.has_choices
+            except Exception as error:
+                why = f"{type(error).__name__}: {error}"
+                raise ValueError(f"The Avro schema is wrong: {why}. Fix: correct it.") from None
 
     def _write(self, value: Any) -> bytes:
-        try:  # the writer alone would accept 2**40 as an int, and any value as a boolean
-            self._validation.validate(value, self._parsed)
-        except self._validation.ValidationError as error:
-            first = error.errors[0]
-            expected = first.schema["type"] if isinstance(first.schema, dict) else first.schema
-            raise ValueError(
-                f"{first.field or 'it'} does not match the Avro schema: {expected} is expected, and this"
-                f" {type(first.datum).__name__} is none"
-            ) from None
-        if self._given in BYTES:
-            return bytes(value)
+        prepared = self._prepare(value)
+        if _is_raw(self._type):
+            return bytes(prepared)
         data = BytesIO()
-        self._avro.schemaless_writer(data, self._parsed, value, strict_allow_default=True)
+        self._avro.schemaless_writer(data, self._bare, {"value": prepared})
         return data.getvalue()
 
-    def _reader(self, written: Written) -> Reader:
-        given = json.loads(written.text)
-        if given in BYTES:
-            return bytes
-        named: dict[str, Any] = {}
-        references = [self._avro.parse_schema(json.loads(text), named) for text in written.references.values()]
-        theirs = self._avro.parse_schema(given, named)
-        ours = None if given == self._given else self._parsed
-        read, resolution_error = self._avro.schemaless_reader, self._avro.read.SchemaResolutionError
-        if _is_recursive([theirs, *references]):  # with a record that is nested deeply, the C code ends the process
-            read = library("fastavro._read_py").schemaless_reader
-        needs_check = has_empty_items([theirs, *references], named)
+    def _reader(self, written: Written, with_names: bool = False) -> Reader:
+        theirs = parse(written.text, written.references.values())
+        ours = theirs if self._text is None else self._type
+        convert, check = (
+            Resolution(with_names and (self._has_choices or self._text is None)).of(theirs, ours),
+            check_of(theirs),
+        )
+        if _is_raw(theirs):
+            return convert
+        read, schema = self._avro.schemaless_reader, self._avro.parse_schema(bare(theirs))
+        name = theirs.name if with_names and self._text is None and theirs.kind == "record" else None
 
         def reader(data: bytes) -> Any:
             try:
-                if needs_check:
-                    check_empty_items(data, theirs, named)
-                return read(BytesIO(data), theirs, ours)
-            except resolution_error as error:
-                raise ValueError(f"its schema is incompatible with that of the app: {error}") from None
-            except (EOFError, IndexError):
+                check(data)
+                value = convert(read(BytesIO(data), schema)["value"])
+            except (EOFError, LookupError, KafkaError):
                 raise ValueError("its bytes do not match its Avro schema") from None
+            except OverflowError:
+                raise ValueError("it has a date or a time outside of the years 1 to 9999") from None
+            return value if name is None else named(value, name)
 
         return reader
 
 
-def _is_recursive(schema: Any, around: tuple[str, ...] = ()) -> bool:
-    """Whether a parsed schema has a record that can contain itself. `around`: the records that it is in."""
-    if isinstance(schema, str):
-        return schema in around
-    if isinstance(schema, list):
-        return any(_is_recursive(each, around) for each in schema)
-    if "fields" in schema:
-        return _is_recursive([each["type"] for each in schema["fields"]], (*around, schema["name"]))
-    return _is_recursive([schema[each] for each in ("type", "items", "values") if each in schema], around)
+def _is_raw(one: Type) -> bool:
+    """With this schema, Confluent's serializers write no length before the value."""
+    return one.kind == "bytes" and "logicalType" not in one.given

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import base64
 import functools
-from datetime import UTC
+import re
 from typing import Any
 
-from redbroker.schemas.registry import UnavailableError, Written, library
+from redbroker.schemas.protobuf_limits import check_of
+from redbroker.schemas.protobuf_values import message_of
+from redbroker.schemas.registry import Written, context_of, library
 from redbroker.schemas.schema import Reader, Schema
 from redbroker.wire.record_set import read_varint
 
-__all__ = ["Protobuf", "is_message", "plain_of"]
+__all__ = ["Protobuf", "is_message"]
 
 BUILT_IN = ("confluent/", "google/protobuf/", "google/type/")
 """Files that each registry knows."""
 DEPTH_MAX = 100
 MESSAGES_MAX = 256
+BLOCKS = re.compile(r"""//.*|/\*(?s:.*?)\*/|"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|\bmessage\s+(\w+)\s*\{|([{}])""")
+"""In a .proto file: comments, texts, the start of a message, and other braces."""
 
 
 class Protobuf(Schema):
@@ -32,47 +36,48 @@ class Protobuf(Schema):
         if message is not None and not is_message(message):
             raise TypeError(f"{message!r} is no Protobuf message. Fix: pass a class that protoc has generated.")
         self._message = message
-        if message is not None:
-            self._read_back = self._message.FromString
         super().__init__(None if message is None else _text_of(self._message.DESCRIPTOR.file), subject, register)
 
     def _head(self, client: Any, subject: str) -> bytes:
         descriptor = self._message.DESCRIPTOR
-        return self._id(client, subject, self._schema_of(client, descriptor.file)) + _place_of(descriptor)
+        return self._id(client, subject, self._schema_of(client, descriptor.file, context_of(subject))) + _place_of(
+            descriptor
+        )
 
-    def _schema_of(self, client: Any, file: Any) -> Any:
+    def _schema_of(self, client: Any, file: Any, context: str) -> Any:
         """The schema of a file. Each file that it imports is a subject with the name of that file."""
         references = []
         for each in file.dependencies:
             if not each.name.startswith(BUILT_IN):
-                schema = self._schema_of(client, each)
-                self._id(client, each.name, schema)
-                version = client.lookup_schema(each.name, schema).version
-                references.append(self._package.SchemaReference(each.name, each.name, version))
+                schema, subject = self._schema_of(client, each, context), context + each.name
+                self._id(client, subject, schema)
+                version = client.lookup_schema(subject, schema).version
+                references.append(self._package.SchemaReference(each.name, subject, version))
         return self._package.Schema(_text_of(file), self._format, references)
 
     def _write(self, value: Any) -> bytes:
-        message = value if isinstance(value, self._message) else self._message(**value)
+        message = message_of(self._message.DESCRIPTOR, value)
         data: bytes = message.SerializeToString(deterministic=True)  # equal keys need equal bytes
         return data
 
-    def _reader(self, written: Written) -> Reader:
+    def _read_back(self, with_names: bool) -> Reader:
+        return _parser(self._message)
+
+    def _reader(self, written: Written, with_names: bool = False) -> Reader:
         """The reader returns messages."""
         try:
             file = _file_of(written.text, "written.proto")
-            imported = {name: _file_of(text, name) for name, text in written.references.items()}
-        except Exception:
+        except ValueError:
             if self._message is None:
-                raise UnavailableError(
-                    "it does not return a Protobuf schema with format=serialized. Fix: pass the class to Protobuf(…)"
+                raise ValueError(
+                    "the registry does not return it with format=serialized. Fix: pass the class to Protobuf(…)"
                 ) from None
-            file = None  # the class is enough
+            file = _outline_of(written.text)
+        imported = {name: _file_of(text, name) for name, text in written.references.items() if self._message is None}
         pool = _pool_of(file, imported) if self._message is None else None
 
         @functools.lru_cache(MESSAGES_MAX)
-        def class_at(place: tuple[int, ...]) -> Any:
-            if file is None:
-                return self._message
+        def parser_at(place: tuple[int, ...]) -> Reader:
             names, messages = [], file.message_type
             for index in place:
                 if not 0 <= index < len(messages):
@@ -81,14 +86,14 @@ class Protobuf(Schema):
                 messages = messages[index].nested_type
             if pool is not None:
                 found = pool.FindMessageTypeByName(".".join(filter(None, (file.package, *names))))
-                return library("google.protobuf.message_factory").GetMessageClass(found)
+                return _parser(library("google.protobuf.message_factory").GetMessageClass(found))
             if names[-1] != self._message.DESCRIPTOR.name:
                 raise ValueError(f"it is the message {names[-1]}, not {self._message.DESCRIPTOR.name}")
-            return self._message
+            return _parser(self._message)
 
         def reader(data: bytes) -> Any:
             place, start = _read_place(data)
-            return class_at(place).FromString(data[start:])
+            return parser_at(place)(data[start:])
 
         return reader
 
@@ -98,30 +103,21 @@ def is_message(kind: Any) -> bool:
     return isinstance(kind, type) and hasattr(kind, "DESCRIPTOR") and hasattr(kind, "SerializeToString")
 
 
-def plain_of(message: Any) -> Any:
-    """A message as a dict. Optional fields that are not set are None, enums are names, and timestamps datetimes."""
-    if message.DESCRIPTOR.full_name == "google.protobuf.Timestamp":
-        return message.ToDatetime(UTC)
-    if message.DESCRIPTOR.full_name == "google.protobuf.Duration":
-        return message.ToTimedelta()
-    plain: dict[str, Any] = {}
-    for field in message.DESCRIPTOR.fields:
-        value = getattr(message, field.name)
-        if field.has_presence:
-            plain[field.name] = _plain(field, value) if message.HasField(field.name) else None
-        elif isinstance(value, str | bytes | int | float):
-            plain[field.name] = _plain(field, value)
-        elif field.message_type is not None and field.message_type.GetOptions().map_entry:
-            plain[field.name] = {key: _plain(field.message_type.fields_by_name["value"], value[key]) for key in value}
-        else:
-            plain[field.name] = [_plain(field, each) for each in value]
-    return plain
+def _parser(kind: Any) -> Reader:
+    check = check_of(kind.DESCRIPTOR)
+    return lambda data: kind.FromString(check(data))
 
 
-def _plain(field: Any, value: Any) -> Any:
-    if field.enum_type is not None and value in field.enum_type.values_by_number:
-        return field.enum_type.values_by_number[value].name
-    return value if field.message_type is None else plain_of(value)
+def _outline_of(text: str) -> Any:
+    """A file that has only the names of the messages in the text of a .proto file."""
+    file = _file_of("", "")
+    around = [file.message_type]
+    for name, brace in BLOCKS.findall(text):
+        if brace == "}":
+            around.pop()
+        elif name or brace:
+            around.append(around[-1].add(name=name).nested_type if name else None)
+    return file
 
 
 def _text_of(file: Any) -> str:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from typing import Any
+from uuid import UUID
 
-from redbroker.schemas.registry import Registry, RejectedError, UnavailableError, Written
-from redbroker.schemas.schema import HEAD_BYTES, Reader
+from redbroker.schemas.registry import Registry, RejectedError, UnreadableError, Written
+from redbroker.schemas.schema import Reader
+from redbroker.wire.schema_ids import head_of
 
 __all__ = ["Readers"]
 
@@ -17,60 +19,66 @@ UNKNOWN_MAX = 10_000
 
 
 class Readers:
-    """`load` waits for the registry, and `read` never does. `reader_of` is called in a thread, once per schema."""
+    """`load` waits for the registry, and `read` never does. `reader_of` is called in a thread, once per schema.
+
+    subject   that of the records. Each context of a registry counts its own ids
+    """
 
     def __init__(
-        self, registry: Registry, reader_of: Callable[[Written], Reader], now_s: Callable[[], float] = time.monotonic
-    ) -> None:
-        self._registry, self._reader_of, self._now_s = registry, reader_of, now_s
+        self, registry: Registry, reader_of: Callable[[Written], Reader], now_s: Callable[[], float] = time.monotonic,
+        subject: str | None = None,
+    ) -> None:  # fmt: skip
+        self._registry, self._reader_of, self._now_s, self._subject = registry, reader_of, now_s, subject
         self._known: dict[bytes, Reader] = {}  # by magic byte and id
         self._unknown: dict[bytes, tuple[str, float]] = {}  # why, and since when
 
     def is_missing(self, data: Any) -> bool:
         """Whether a key or value needs `load` before `read`."""
-        if not isinstance(data, bytes) or (head := data[:HEAD_BYTES]) in self._known or not _has_id(head):
+        if not isinstance(data, bytes) or not (head := head_of(data)) or head in self._known:
             return False
         return head not in self._unknown or self._now_s() - self._unknown[head][1] > UNKNOWN_S
 
     async def load(self, data: bytes) -> bool:
-        """Request the schema of a key or value, and return whether it is usable. Raises `UnavailableError`."""
-        head = data[:HEAD_BYTES]
-        found = await self._registry.call(lambda: self._reader(int.from_bytes(head)))
+        """Request the schema of a key or value, and return whether it exists. Raises `UnavailableError`."""
+        head = head_of(data)
+        try:
+            self._known[head] = await self._registry.call(lambda: self._reader(_id_of(head)))
+        except RejectedError as error:
+            self.give_up(data, f"is not in the registry {self._registry.name}: {error}")
+            return False
         self._unknown.pop(head, None)
-        if not isinstance(found, str):
-            self._known[head] = found
-            return True
+        return True
+
+    def give_up(self, data: bytes, why: str) -> None:
+        """For some time, `read` raises for the schema of this key or value."""
+        self._unknown.pop(head := head_of(data), None)
         if len(self._unknown) >= UNKNOWN_MAX:
             del self._unknown[next(iter(self._unknown))]
-        self._unknown[head] = found, self._now_s()
-        return False
+        self._unknown[head] = why, self._now_s()
 
     def read(self, data: bytes) -> Any:
         """Decode a key or value. Raises if its schema is unknown, or if it does not match that."""
-        head = data[:HEAD_BYTES]
-        if (reader := self._known.get(head)) is not None:
-            return reader(data[HEAD_BYTES:])
-        if not _has_id(head):
+        if (reader := self._known.get(head := head_of(data))) is not None:
+            return reader(data[len(head) :])
+        if not head:
             raise ValueError("it does not begin with the magic byte 0 and a schema id")
         why = self._unknown[head][0] if head in self._unknown else "is not loaded"
-        raise ValueError(f"its schema {int.from_bytes(head)} {why}")
+        raise ValueError(f"its schema {_id_of(head)} {why}")
 
-    def _reader(self, id: int) -> Reader | str:
-        """The reader of a schema, or why there is none."""
+    def _reader(self, id: int | str) -> Reader:
         try:
-            written = self._registry.written(id)
-        except RejectedError as error:
-            return f"is not in the registry {self._registry.name}: {error}"
-        try:
-            return self._reader_of(written)
-        except UnavailableError as error:
-            raise self._registry.unavailable(str(error)) from None
-        except ImportError:
-            raise
-        except Exception as error:
-            return f"cannot be used: {error}"
+            written = self._registry.written(id, self._subject)
+        except UnreadableError as error:
+            why = str(error)
+        else:
+            try:
+                return self._reader_of(written)
+            except ImportError:
+                raise
+            except Exception as error:
+                why = str(error) if isinstance(error, ValueError) else f"{type(error).__name__}: {error}"
+        raise UnreadableError(f"The schema {id} of the registry {self._registry.name} cannot be used ({why})")
 
 
-def _has_id(head: bytes) -> bool:
-    """Ids are below 2**31. A registry would respond to others as to a wrong URL, and the record would wait forever."""
-    return len(head) == HEAD_BYTES and head[0] == 0 and head[1] < 0x80
+def _id_of(head: bytes) -> int | str:
+    return str(UUID(bytes=head[1:])) if head[0] else int.from_bytes(head)

@@ -13,16 +13,28 @@ import re
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote
 
 from redbroker.errors import install_fix
 from redbroker.timeouts import timeout
 
-__all__ = ["Registry", "RejectedError", "UnavailableError", "Written", "library", "mock_client"]
+__all__ = [
+    "Registry",
+    "RejectedError",
+    "UnavailableError",
+    "UnreadableError",
+    "Written",
+    "context_of",
+    "library",
+    "mock_client",
+]
 
 T = TypeVar("T")
 LOGIN = re.compile(r"(?<=://)(.*)@")
+NEXT_URL = re.compile(r",\s*(?=https?://)", re.IGNORECASE)
+CONTEXT = re.compile(r"(:\.[^:]*:)?")
 THREADS_MAX = 32
 """A thread stays for as long as a registry sends its response byte by byte."""
 REQUESTS = 4
@@ -37,8 +49,16 @@ class UnavailableError(Exception):
     """The registry has not responded as one. That says nothing about a record or a schema."""
 
 
+class UnreadableError(UnavailableError):
+    """The registry has a schema, but it cannot be used. That says nothing about a record."""
+
+
 class RejectedError(ValueError):
     """The registry has responded that it does not have a schema, or does not accept it."""
+
+
+class RefusedError(RejectedError):
+    """It does not accept a schema. Its other servers would not either."""
 
 
 class Written(NamedTuple):
@@ -65,22 +85,31 @@ def mock_client(url: str | None = None) -> Any:
     return MOCKS[url]
 
 
+def context_of(subject: str) -> str:
+    """`:.shop:` for `:.shop:orders-value`; empty for the default context."""
+    return CONTEXT.findall(subject)[0] or ""
+
+
 class Registry:
-    """One registry. `name` is its URL without user and password.
+    """One registry, with one URL or several. `name` is these without users and passwords.
 
     mock   the client of a registry in memory, to use instead of the URL
     """
 
     def __init__(self, url: str, timeout_s: float, mock: Any = None) -> None:
-        self.name, self._timeout_s, self.mock = LOGIN.sub("", url), timeout_s, mock
-        self._config = {"url": self.name, "timeout": timeout_s, "max.retries": 0}  # httpx logs the URL
-        if login := LOGIN.search(url):
-            user, _, password = login[1].partition(":")
-            self._config["basic.auth.user.info"] = f"{unquote(user)}:{unquote(password)}"
+        self._timeout_s, self.mock = timeout_s, mock
+        self._configs: list[dict[str, Any]] = []
+        for each in NEXT_URL.split(url):
+            config = dict(*self._configs[:1], url=LOGIN.sub("", each))  # httpx logs the URL
+            if login := LOGIN.search(each):  # without one, it has that of the first URL
+                user, _, password = login[1].partition(":")
+                config["basic.auth.user.info"] = f"{unquote(user)}:{unquote(password)}"
+            self._configs.append(config | {"timeout": timeout_s, "max.retries": 0})
+        self.name = ",".join(each["url"] for each in self._configs)
         self._threads = threading.Semaphore(THREADS_MAX)
 
     async def call(self, work: Callable[[], T]) -> T:
-        """Return the result of a function that uses `client`. It runs in a thread that does not delay an exit."""
+        """Return the result of a function that uses `ask`. It runs in a thread that does not delay an exit."""
         if not self._threads.acquire(blocking=False):
             raise self.unavailable(f"{THREADS_MAX} requests wait for it")
         result: Future[T] = Future()
@@ -100,13 +129,32 @@ class Registry:
             self._threads.release()
             raise self.unavailable(str(error)) from None
         try:
-            async with timeout(REQUESTS * self._timeout_s):
+            async with timeout(REQUESTS * self._timeout_s * len(self._configs)):
                 return await asyncio.wrap_future(result)
         except TimeoutError:
             raise self.unavailable("its response does not end") from None
 
+    def ask(self, request: Callable[[Any], T]) -> T:
+        """Return `request(client)` for the first URL at which it succeeds. It blocks.
+
+        A schema is missing only if all say so: one server may not have a new one yet.
+        """
+        errors: list[Exception] = []
+        for config in self._configs:
+            try:
+                with self._client(config) as client:
+                    found = request(client)
+            except RefusedError:
+                raise
+            except (RejectedError, UnavailableError) as error:
+                errors.append(error)
+            else:
+                self._configs = [config, *(each for each in self._configs if each is not config)]
+                return found
+        raise max(errors, key=lambda error: isinstance(error, UnavailableError))
+
     @contextlib.contextmanager
-    def client(self) -> Iterator[Any]:
+    def _client(self, config: dict[str, Any]) -> Iterator[Any]:
         """A `SchemaRegistryClient`. Each exception in the block becomes `RejectedError` or `UnavailableError`.
 
         Only a registry's own error codes are rejections. A proxy's 404 is none, and neither is a wrong password.
@@ -116,48 +164,93 @@ class Registry:
             if self.mock is not None or self.name.startswith("mock://"):
                 yield self.mock or mock_client(self.name)
             else:
-                with package.SchemaRegistryClient(self._config) as client:
+                with package.SchemaRegistryClient(config) as client:
                     yield client
-        except RejectedError:
+        except (RejectedError, UnavailableError):
             raise
         except package.SchemaRegistryError as error:
             status, code, message = error.http_status_code, error.error_code, str(error.error_message)[:CAUSE_CHARS]
             if isinstance(code, int) and (code // 100 == status == 404 or (status in (409, 422) and code > 0)):
-                raise RejectedError(message.rstrip(".")) from None
+                raise (RefusedError if status != 404 else RejectedError)(message.rstrip(".")) from None
             raise self.unavailable(f"HTTP {status}: {message}") from None
         except Exception as error:
             raise self.unavailable(f"{type(error).__name__}: {str(error)[:CAUSE_CHARS]}") from None
 
-    def written(self, id: int) -> Written:
-        """Return the schema with an id. It blocks."""
-        with self.client() as client:
-            schema = client.get_schema(id)
-            if schema.schema_type != "PROTOBUF":
-                return _with_references(client, schema, None)
+    def written(self, id: int | str, subject: str | None = None) -> Written:
+        """Return the schema with an id or a GUID. `subject`: where the registry looks first. It blocks."""
+        context = context_of(subject or "")
         try:
-            with self.client() as client:  # the first one would return the text again, which only protoc can read
-                return _with_references(client, client.get_schema(id, fmt="serialized"), "serialized")
-        except (UnavailableError, RejectedError):  # Karapace fails if the file imports another one
-            return Written("PROTOBUF", schema.schema_str, {})
+            try:
+                schema = self.ask(partial(_by_id, id, subject, None))
+            except RejectedError:
+                if subject is None:
+                    raise
+                subject = context or None  # with the record-name strategies, it has another subject
+                schema = self.ask(partial(_by_id, id, subject, None))
+        except RejectedError:
+            if self._is_empty():
+                raise self.unavailable("it has no schemas at all. Fix: restore them, or correct the URL") from None
+            raise
+        if _changes_values(schema):
+            raise UnreadableError("it has rules that change values, such as encryption. These are not supported")
+        if schema.schema_type == "PROTOBUF":
+            try:  # only protoc can read the text
+                return self.ask(
+                    lambda client: _whole(client, _by_id(id, subject, "serialized", client), context, "serialized")
+                )
+            except (UnavailableError, RejectedError):  # Karapace fails if the file imports another one
+                return Written("PROTOBUF", schema.schema_str, {})
+        if not schema.references:
+            return Written(schema.schema_type or "AVRO", schema.schema_str, {})
+        try:
+            return self.ask(lambda client: _whole(client, schema, context, None))
+        except RejectedError as error:
+            raise UnreadableError(f"a schema that it refers to is missing: {error}. Fix: restore it") from None
+
+    def _is_empty(self) -> bool:
+        """Whether a real registry says that it has no subjects: it has lost its data, or is another one."""
+        with contextlib.suppress(RejectedError, UnavailableError):
+            return not self.name.startswith("mock://") and self.ask(lambda client: client.get_subjects() == [])
+        return False
 
     def unavailable(self, why: str) -> UnavailableError:
         """The error that names this registry."""
         return UnavailableError(f"The schema registry {self.name} is unavailable ({why})")
 
 
-def _with_references(client: Any, schema: Any, form: str | None) -> Written:
+def _by_id(id: int | str, subject: str | None, form: str | None, client: Any) -> Any:
+    schema = client.get_schema(id, subject, form) if isinstance(id, int) else client.get_schema_by_guid(id, form)
+    if not isinstance(schema.schema_str, str):
+        raise TypeError("the response contains no schema")
+    return schema
+
+
+def _changes_values(schema: Any) -> bool:
+    """Whether the writer has applied a rule that readers must undo."""
+    rules = {} if schema.rule_set is None else schema.rule_set.to_dict()
+    return any(
+        each.get("kind") == "TRANSFORM" and each.get("mode") == "WRITEREAD" and not each.get("disabled")
+        for each in (*(rules.get("domainRules") or ()), *(rules.get("encodingRules") or ()))
+    )
+
+
+def _whole(client: Any, schema: Any, context: str, form: str | None) -> Written:
+    """A schema with its references. These are in its context, unless they name another one."""
     found: dict[str, str] = {}
     seen: set[str] = set()
 
-    def text_of(one: Any) -> str:
+    def text_of(one: Any, context: str) -> str:
         for each in one.references or ():
             if each.name not in seen:
                 seen.add(each.name)
                 if len(seen) > REFERENCES_MAX:
-                    raise RejectedError(f"it has more than {REFERENCES_MAX:,} references")
-                found[each.name] = text_of(client.get_version(each.subject, each.version, True, form).schema)
+                    raise UnreadableError(f"it has more than {REFERENCES_MAX:,} references")
+                subject = each.subject if context_of(each.subject) else context + each.subject
+                found[each.name] = text_of(
+                    client.get_version(subject, each.version, True, form).schema, context_of(subject)
+                )
         if not isinstance(one.schema_str, str):
             raise TypeError("the response contains no schema")
         return one.schema_str
 
-    return Written(schema.schema_type or "AVRO", text_of(schema), found)
+    return Written(schema.schema_type or "AVRO", text_of(schema, context), found)

@@ -10,12 +10,10 @@ from typing import Any, ClassVar
 
 from redbroker.schemas.registry import Written, library
 
-__all__ = ["HEAD_BYTES", "Reader", "Schema", "json_text"]
+__all__ = ["Reader", "Schema", "json_text"]
 
-HEAD_BYTES = 5
-"""The magic byte and the id."""
 Reader = Callable[[bytes], Any]
-"""Decodes what follows these bytes."""
+"""Decodes what follows the magic byte and the id."""
 
 
 class Schema(ABC):
@@ -23,8 +21,8 @@ class Schema(ABC):
 
     _format: ClassVar[str]
     """Its name in the registry."""
-    _read_back: Reader | None = None
-    """Decodes what `_write` returns, if consumers can get something else than was written: a datetime for a number."""
+    _has_choices = False
+    """Whether `_write` needs the names of classes."""
 
     def __init__(self, text: str | None, subject: str | None, register: bool) -> None:
         if subject is not None and not (isinstance(subject, str) and subject):
@@ -46,8 +44,15 @@ class Schema(ABC):
         """Encode a value. Raises if it does not match. The error does not contain the value, which may be secret."""
 
     @abstractmethod
-    def _reader(self, written: Written) -> Reader:
-        """Return the function that decodes the records of another schema, or of this one."""
+    def _reader(self, written: Written, with_names: bool = False) -> Reader:
+        """Return the function that decodes the records of another schema, or of this one. Raises if it is unreadable.
+
+        with_names   where records can be of several types, each has its name: see `named.py`
+        """
+
+    def _read_back(self, with_names: bool) -> Reader:
+        """Return the function that decodes what `_write` returns."""
+        return self._reader(Written(self._format, self._text or "", {}), with_names)
 
 
 def json_text(schema: object, name: str) -> str | None:

@@ -15,12 +15,14 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic_core import from_json
 
-from redbroker.streams.serdes import JSON, Serde
+from redbroker.streams.serdes import JSON, SchemaSerde, Serde
+from redbroker.value_limits import ITEMS_MAX, check_json
+from redbroker.wire.schema_ids import with_id, without_id
 
 if TYPE_CHECKING:
     from redbroker.streams.records import Headers
 
-__all__ = ["ANY", "decode_value", "reads_as_text", "with_content_types"]
+__all__ = ["ANY", "decode_value", "reads_as_text", "with_content_types", "without_ids"]
 
 TEXT_PLAIN = ("content-type", b"text/plain")
 NOT_TEXT = re.compile(
@@ -32,6 +34,8 @@ NOT_TEXT = re.compile(
 def _decode(data: bytes | None) -> Any:
     if data is None:
         return None
+    if len(data) > ITEMS_MAX:
+        check_json(data)
     try:
         return from_json(data)
     except ValueError:
@@ -54,10 +58,20 @@ ANY = Serde(JSON.encode, _decode)
 
 def decode_value(serde: Serde, data: bytes | None, headers: Headers) -> Any:
     """Decode the value of a record, as its headers say. Objects and arrays are always JSON."""
+    if headers and type(serde) is SchemaSerde:
+        return serde.decode(with_id(data, headers, serde.schema.part))
     if data is None or serde.decode is not _decode or TEXT_PLAIN not in headers:
         return serde.decode(data)
-    found = _json(data)
+    found = _json(check_json(data))
     return found if isinstance(found, dict | list) else _decode_text(data)
+
+
+def without_ids(headers: Headers, *serdes: Serde) -> Headers:
+    """The headers of a record without the ids of the schemas with which it was decoded."""
+    for each in serdes:
+        if type(each) is SchemaSerde:
+            headers = without_id(headers, each.schema.part)
+    return headers
 
 
 def reads_as_text(text: str) -> bool:

@@ -6,12 +6,13 @@ from collections.abc import Callable, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
-from redbroker.streams.any_value import ANY, decode_value
+from redbroker.streams.any_value import ANY, decode_value, without_ids
 from redbroker.streams.functions import call_each
 from redbroker.streams.records import Headers, Records
 from redbroker.streams.serdes import SchemaSerde
 from redbroker.streams.stream_time import without_time
 from redbroker.streams.timestamps import in_ms_since_1970
+from redbroker.wire.schema_ids import with_id
 
 if TYPE_CHECKING:
     from redbroker.streams.inputs import Run
@@ -23,10 +24,9 @@ __all__ = ["decoded", "load_schemas"]
 async def load_schemas(runs: Sequence[Run]) -> None:
     """Wait for the schemas that `decoded` needs for these records."""
     for each, records in runs:
-        if isinstance(key := each.source.key, SchemaSerde):
-            await key.schema.load(record.key for record in records)
-        if isinstance(value := each.source.value, SchemaSerde):
-            await value.schema.load(record.value for record in records)
+        for serde in (each.source.key, each.source.value):
+            if isinstance(serde, SchemaSerde):
+                await serde.schema.load(records)
 
 
 def decoded(runs: Sequence[Run], time: StreamTime, latest_ms: int) -> Records:
@@ -41,6 +41,12 @@ def decoded(runs: Sequence[Run], time: StreamTime, latest_ms: int) -> Records:
     for each, records in runs:
         source = each.source
         _, _, _, stored_ms, raw_keys, raw_values, some_headers, _ = zip(*records, strict=True)
+        if SchemaSerde in (type(source.key), type(source.value)) and any(some_headers):
+            raw_keys, raw_values = (
+                tuple(map(with_id, data, some_headers, repeat(part))) if type(serde) is SchemaSerde else data
+                for part, serde, data in (("key", source.key, raw_keys), ("value", source.value, raw_values))
+            )
+            some_headers = tuple(without_ids(each, source.key, source.value) for each in some_headers)
         if source.value.decode is ANY.decode and any(some_headers):
             some_values = list(map(decode_value, repeat(source.value), raw_values, some_headers))
         else:

@@ -31,9 +31,12 @@ class OwnSerde(Serde):
 
 
 class InRegistry(Protocol):
-    """The schema of a topic. Both methods wait while its registry is unavailable."""
+    """The schema of a topic. `load` and `register` wait while its registry is unavailable."""
 
-    async def load(self, data: Iterable[bytes | None]) -> None: ...
+    part: str
+
+    def is_missing(self, records: Iterable[Any]) -> bool: ...
+    async def load(self, records: Iterable[Any]) -> None: ...
     async def register(self) -> None: ...
 
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from confluent_kafka.schema_registry import Schema
 
 from redbroker import Avro, JsonSchema, Protobuf, RedBroker
 from redbroker.config import Settings
@@ -104,6 +105,23 @@ def test_a_schema_that_cannot_be_used_does_not_hide_others(registry: HttpRegistr
     assert {VALUES[0], VALUES[2]} == set(command("consume", "orders").lines) & set(VALUES)
 
 
+def test_json_keeps_long_numbers_and_goes_on_after_a_deep_record(
+    valkey: Server, registry: HttpRegistry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.url)
+    monkeypatch.setenv("REDBROKER_SCHEMA_REGISTRY_URL", registry.url)
+    head = registry.client.register_schema("sums-value", Schema("{}", "JSON")).to_bytes(5)
+
+    async def fill() -> None:
+        async with RedBroker() as app:
+            for text in (b"[" * 900 + b"]" * 900, b"[NaN]", b"[\n%d,\r\n0.10000000000000000001]" % 10**30):
+                await app.send_bytes("sums", head + text, key=b"k")
+
+    asyncio.run(fill())
+    found = [line.partition('"decoded_value":')[2] for line in command("consume", "sums", "--format", "json").lines]
+    assert found == ["", "", f"[{10**30},0.10000000000000000001]}}"]
+
+
 PAGES = ["/topics/orders", "/topics/orders/messages/0/1", "/dead-letters/dead", "/dead-letters/dead/0/1"]
 
 
@@ -152,12 +170,12 @@ async def test_a_registry_that_has_failed_is_requested_again_later(registry: Htt
     assert "is unavailable" in await values.load(records(data))
     now_s += schema_values.PAUSE_S + 1
     assert not await values.load(records(data))
-    assert values.text(data) == b'{"id":1,"cents":5}'
+    assert values.text(*records(data), "value") == b'{"id":1,"cents":5}'
 
 
 async def test_other_binary_data_causes_few_requests(registry: HttpRegistry) -> None:
     data = avro_bytes(registry.client, {"id": 1, "cents": 5}, ORDER)
     values = SchemaValues(Settings(schema_registry_url=registry.url))
     assert not await values.load(records(*(number.to_bytes(5) for number in range(100, 1_000)), data, data))
-    assert values.decoded(data) is not None
-    assert len(registry.requests) == 1 + schema_values.UNKNOWN_MAX
+    assert values.decoded(*records(data), "value") is not None
+    assert sum("/ids/" in each for each in registry.requests) == 1 + schema_values.UNKNOWN_MAX

@@ -52,3 +52,31 @@ async def test_a_reference_is_not_downloaded() -> None:
             with pytest.raises(SerializationError, match="Unresolvable"):
                 await orders.send(PLAIN)
         assert not server.requests
+
+
+@pytest.mark.parametrize(
+    ("schema", "right", "wrong"),
+    [
+        ({"multipleOf": 0.01}, [cents / 100 for cents in range(-50, 500)] + [10**30], [0.015, 1e-9]),
+        ({"pattern": r"^\p{Lu}\p{L}+$"}, ["Ärger"], ["ärger"]),
+        ({"pattern": "^(?!0)"}, ["1"], ["0"]),
+        (
+            {"patternProperties": {r"^\p{L}$": {"type": "null"}}, "additionalProperties": False},
+            [{"é": None}],
+            [{"é": 1}, {"1": None}],
+        ),
+        (
+            {"$schema": "http://json-schema.org/draft-07/schema#", "multipleOf": 0.01, "items": {"$ref": "#"}},
+            [[4.02]],
+            [[4.021]],
+        ),
+    ],
+)
+async def test_numbers_are_decimal_and_patterns_have_unicode_classes(schema: Any, right: Any, wrong: Any) -> None:
+    async with orders_with(Any, JsonSchema(schema)) as (orders, _):
+        await orders.register_schemas()
+        for each in right:
+            orders.encode(None, each)
+        for each in wrong:
+            with pytest.raises(SerializationError, match="does not match the JSON Schema"):
+                orders.encode(None, each)

@@ -10,8 +10,11 @@ import pytest
 from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
 
 from redbroker import DeserializationError, Protobuf, RedBroker, SerializationError
+from redbroker.schemas.registry import Written
+from tests.clients.schemas import protobuf_cases
 from tests.support.schemas import (
     BY_TOPIC,
+    ORDER_TEXT,
     VALUES,
     InvoiceMessage,
     LineMessage,
@@ -128,3 +131,39 @@ async def test_a_value_that_consumers_would_not_decode_is_not_sent(value: Any) -
     async with orders_with(type(value), Protobuf(InvoiceMessage)) as (orders, _):
         with pytest.raises(SerializationError, match=r"consumers would not decode it: .* Fix: "):
             await orders.send(value)
+
+
+def test_the_text_of_a_file_shows_which_message_a_record_is() -> None:
+    read = Protobuf(LineMessage)._reader(Written("PROTOBUF", ORDER_TEXT, {}))
+    assert read(b"\4\2\2\n\1a") == LineMessage(text="a")
+    with pytest.raises(ValueError, match="it is the message Order, not Line"):
+        read(b"\0")
+
+
+@pytest.mark.parametrize(
+    ("value", "why"),
+    [
+        ({"f1": 1, "f2": "a"}, "f1 is of type int and would be read as null"),
+        ({"f3": PLAIN["at"].replace(tzinfo=None)}, "f3 has no time zone"),
+        ({"f4": {"id": 2**53 + 1}}, "f4.id is of type int and would be read as float"),
+        ({"f5": 0.1}, "f5 is 0.1 and would be read as another value"),
+        ({"f5": None}, "f5 is of type NoneType and would be read as float"),
+    ],
+)
+async def test_a_value_that_would_change_is_not_sent(value: Any, why: str) -> None:
+    kinds = "int32", "string", ".google.protobuf.Timestamp", ".google.protobuf.Struct", "float"
+    text = protobuf_cases.file_of([(at, "oneof" if at < 3 else "single", each) for at, each in enumerate(kinds, 1)])
+    async with orders_with(dict, Protobuf(protobuf_cases.class_of(text))) as (orders, _):
+        with pytest.raises(SerializationError, match=why):
+            await orders.send(value)
+
+
+async def test_a_message_that_is_too_deep_for_consumers_is_not_sent() -> None:
+    kind = protobuf_cases.class_of(protobuf_cases.file_of([(1, "single", ".shop.Event")]))
+    inner = message = kind()
+    for _ in range(150):
+        inner = inner.f1
+    inner.SetInParent()
+    async with orders_with(kind, Protobuf(kind)) as (orders, _):
+        with pytest.raises(SerializationError, match="consumers would not decode it"):
+            await orders.send(message)

@@ -1,13 +1,16 @@
-"""Calls that never end take a limited time, and a limited number of threads."""
+"""Requests go to the right context and to a server that answers. They take a limited time."""
 
 from __future__ import annotations
 
+import json
 import threading
 
 import pytest
+from confluent_kafka.schema_registry import Schema, SchemaReference
 
 from redbroker.schemas import registry
-from redbroker.schemas.registry import Registry, UnavailableError
+from redbroker.schemas.registry import Registry, RejectedError, UnavailableError
+from tests.support.schemas import ORDER, http_registry, record, with_schema
 
 
 async def test_calls_that_do_not_end_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -19,3 +22,31 @@ async def test_calls_that_do_not_end_are_limited(monkeypatch: pytest.MonkeyPatch
                 await slow.call(ended.wait)
     finally:
         ended.set()
+
+
+def test_ids_and_references_are_those_of_the_context() -> None:
+    with http_registry() as server:
+        shop, cart = server.contexts[":.shop:"], Schema('["Order"]', "AVRO", [SchemaReference("Order", "order", 1)])
+        server.by_subject = True
+        for name in ("order", "carts-value", "third"):
+            with_schema(server.client, record(name), b"", name)
+        with_schema(shop, ORDER, b"", ":.shop:order")
+        id, ours = shop.register_schema(":.shop:Cart", cart), Registry(server.url, 30)  # not the subject of the topic
+        assert ours.written(id, ":.shop:carts-value") == ("AVRO", '["Order"]', {"Order": json.dumps(ORDER)})
+        with pytest.raises(RejectedError):
+            ours.written(3, ":.shop:carts-value")
+
+
+def test_each_url_has_its_login_and_a_schema_is_missing_only_if_all_say_so() -> None:
+    with http_registry() as first, http_registry() as second:
+        with_schema(first.client, ORDER, b"")
+        for each in (ORDER, record("New")):
+            with_schema(second.client, each, b"")
+        ours = Registry(f"{first.url}, {second.name}", 30)
+        assert (ours.name, "New" in ours.written(2).text) == (f"{first.name},{second.name}", True)
+        with pytest.raises(RejectedError):
+            ours.written(3)
+        ours = Registry(f"{first.name.replace('//', '//bob:a,b@')},{second.url}", 30)
+        assert "New" in ours.written(2).text
+        with pytest.raises(UnavailableError, match="HTTP 401"):
+            ours.written(3)

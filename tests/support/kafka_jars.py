@@ -32,22 +32,34 @@ appender.o.layout.pattern=%p %m%n
 
 def jars() -> Path | str:
     """Return a folder with Apache Kafka, or the reason why there is none."""
+    wanted = [f"{group}:{one}:{version}" for group, (version, names) in ARTIFACTS.items() for one in names]
+    return libraries(f"kafka-{VERSION}", *wanted)
+
+
+def libraries(name: str, *wanted: str) -> Path | str:
+    """Return a folder with each `GROUP:ARTIFACT:VERSION` and what it needs, or the reason why there is none."""
     if not (shutil.which("java") and shutil.which("mvn")):
         return "no java or mvn on this machine"
-    folder = Path(tempfile.gettempdir()) / f"redbroker-kafka-{VERSION}"
-    if not list(folder.glob(f"lib/kafka-streams-test-utils-{VERSION}.jar")):
-        folder.mkdir(exist_ok=True)
-        wanted = "".join(
+    folder, parts = Path(tempfile.gettempdir()) / f"redbroker-{name}", [each.split(":") for each in wanted]
+    folder.mkdir(exist_ok=True)
+    if not all((folder / f"lib/{one}-{version}.jar").exists() for _, one, version in parts):
+        listed = "".join(
             f"<dependency><groupId>{group}</groupId><artifactId>{one}</artifactId><version>{version}</version></dependency>"
-            for group, (version, names) in ARTIFACTS.items()
-            for one in names
+            for group, one, version in parts
         )
         head = "<modelVersion>4.0.0</modelVersion><groupId>x</groupId><artifactId>x</artifactId><version>1</version>"
-        (folder / "pom.xml").write_text(f"<project>{head}<dependencies>{wanted}</dependencies></project>")
+        (folder / "pom.xml").write_text(f"<project>{head}<dependencies>{listed}</dependencies></project>")
         if error := _maven(folder, "dependency:copy-dependencies", "-DoutputDirectory=lib", "-DincludeScope=runtime"):
             return error
     (folder / "log4j2.properties").write_text(LOGGING)
     return folder
+
+
+def application(artifact: str) -> Path | str:
+    """Return a folder with the archive of `GROUP:ARTIFACT:VERSION`, or the reason why there is none."""
+    if isinstance(folder := libraries("-".join(artifact.split(":")[1:])), str) or list(folder.glob("*.jar")):
+        return folder
+    return _maven(folder, "dependency:unpack", f"-Dartifact={artifact}:tar.gz:all", "-DoutputDirectory=.") or folder
 
 
 def add_own_tests(folder: Path) -> None:
@@ -63,7 +75,7 @@ def _maven(folder: Path, *words: str) -> str | None:
     """Run Maven, and return its error."""
     command = ["mvn", "-q", "-B", *words]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=300, check=False)
-    return f"Maven cannot get Apache Kafka: {done.stdout[-300:]}" if done.returncode else None
+    return f"Maven cannot get the libraries: {done.stdout[-300:]}" if done.returncode else None
 
 
 def java(folder: Path, *words: str, memory_mb: int = 256, urls: str = "") -> list[str]:

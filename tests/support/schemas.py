@@ -1,4 +1,7 @@
-"""Schemas for tests, and a registry on 127.0.0.1 that can fail. It stores schemas in the mock of confluent-kafka."""
+"""Schemas for tests, and a registry on 127.0.0.1 that can fail.
+
+It answers as Karapace does: see `tests/clients/schemas`. It also has GUIDs and contexts, as in Confluent's manual.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +9,12 @@ import base64
 import contextlib
 import json
 import threading
+from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
+from urllib.parse import parse_qs, unquote, urlsplit
 
 from confluent_kafka.schema_registry import Schema, SchemaRegistryError, topic_subject_name_strategy
 from confluent_kafka.schema_registry.avro import AvroSerializer
@@ -18,7 +23,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, te
 
 from redbroker import RedBroker
 from redbroker.client.app.testing import AppTest
-from redbroker.schemas.registry import mock_client
+from redbroker.schemas.registry import context_of, mock_client
 
 PASSWORD = "p%40ss/w0rd"
 BY_TOPIC = {"subject.name.strategy": topic_subject_name_strategy}
@@ -41,6 +46,15 @@ def record(name: str = "Order", **fields: Any) -> dict[str, Any]:
             for field, kind in fields.items()
         ],
     }
+
+
+def logical(kind: str, name: str, /, **more: Any) -> dict[str, Any]:
+    return {"type": kind, "logicalType": name, **more}
+
+
+def with_schema(client: Any, schema: Any, data: bytes, subject: str = "other") -> bytes:
+    """Avro's bytes with the id of their schema."""
+    return client.register_schema(subject, Schema(json.dumps(schema), "AVRO")).to_bytes(5) + data
 
 
 ORDER = record(id="long", cents="int")
@@ -73,6 +87,10 @@ message_type {
   }
   nested_type { name: "Line" field { name: "text" number: 1 type: TYPE_STRING label: LABEL_OPTIONAL } }
 }"""
+ORDER_TEXT = """// message Old {
+enum State { NEW = 0; PAID = 1; }
+message Order { int64 id = 1 [json_name = "}"]; oneof price { int32 cents = 2; } }
+message Invoice { /* } */ message TagsEntry {} message Line { string text = 1; } }"""
 POOL = descriptor_pool.DescriptorPool()
 POOL.AddSerializedFile(timestamp_pb2.DESCRIPTOR.serialized_pb)
 for text in (MONEY_PROTO, ORDER_PROTO):
@@ -88,11 +106,22 @@ def avro_bytes(client: Any, value: Any, schema: Any = ORDER, context: Any = VALU
     return AvroSerializer(client, json.dumps(schema), conf=BY_TOPIC)(value, context)
 
 
+def registered(client: Any, subject: str, schema: Any) -> int:
+    """A schema has the same id in all subjects. The mock alone would count on."""
+    store = client._store
+    last = store.max_id
+    store.max_id = next((id - 1 for id in range(1, last + 1) if client.get_schema(id) == schema), last)
+    id = client.register_schema(subject, schema)
+    store.max_id = max(last, id)
+    return id
+
+
 class HttpRegistry(ThreadingHTTPServer):
     """`url` has the password. `client` reads and writes the schemas directly.
 
     fault      None, "hang", "close", or status and body of each response
     as_text    Protobuf as in Karapace: the text of the file, and an error for format=serialized
+    by_subject an id is only found with its own subject, or with none
     failed     how many requests have met the fault
     """
 
@@ -101,8 +130,9 @@ class HttpRegistry(ThreadingHTTPServer):
         self.name = f"http://127.0.0.1:{self.server_port}"
         self.url = self.name.replace("//", f"//ann:{PASSWORD}@")
         self.client, self.requests, self.failed = mock_client(), [], 0
+        self.contexts = defaultdict(mock_client, {"": self.client})
         self.fault: Any = None
-        self.as_text = False
+        self.as_text = self.by_subject = False
         self.stopped = threading.Event()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
@@ -132,22 +162,34 @@ class Responses(BaseHTTPRequestHandler):
     def response(self, body: bytes) -> tuple[int, Any]:
         if self.headers["Authorization"] != "Basic " + base64.b64encode(b"ann:p@ss/w0rd").decode():
             return 401, {"error_code": 401, "message": "Unauthorized"}
-        client = self.server.client
+        url = urlsplit(self.path)
+        path = list(map(unquote, url.path.split("/")[1:]))
+        subject = path[1] if path[0] == "subjects" and path[1:] else parse_qs(url.query).get("subject", [""])[0]
+        client = self.server.contexts[context_of(subject)]
+        is_known, subject = subject in client.get_subjects(), "" if subject == context_of(subject) else subject
         try:
-            match self.path.partition("?")[0].split("/")[1:]:
-                case ["schemas", "ids", id] if self.server.as_text and client.get_schema(int(id)).references:
-                    text = {"schemaType": "PROTOBUF", "schema": "message Order { int64 id = 1; }"}
-                    return (500, b"Internal Server Error") if "serialized" in self.path else (200, text)
+            match path:
+                case ["subjects"]:
+                    return 200, list(client.get_subjects())
+                case ["schemas", "guids", guid]:
+                    return 200, client.get_schema_by_guid(guid).to_dict()
                 case ["schemas", "ids", id]:
-                    return 200, client.get_schema(int(id)).to_dict()
-                case ["subjects", subject, "versions"]:
-                    return 200, {"id": client.register_schema(subject, Schema.from_dict(json.loads(body)))}
-                case ["subjects", subject, "versions", version]:
+                    schema = client.get_schema(int(id))
+                    if self.server.as_text and schema.schema_type == "PROTOBUF":
+                        text = {"schemaType": "PROTOBUF", "schema": ORDER_TEXT}
+                        return (500, b"Internal Server Error") if "serialized" in url.query else (200, text)
+                    if subject and self.server.by_subject:
+                        client.lookup_schema(subject, schema)
+                    return 200, schema.to_dict()
+                case ["subjects", _, "versions"]:
+                    return 200, {"id": registered(client, subject, Schema.from_dict(json.loads(body)))}
+                case ["subjects", _, "versions", version]:
                     return 200, client.get_version(subject, int(version)).to_dict()
-                case ["subjects", subject]:
+                case ["subjects", _]:
                     return 200, client.lookup_schema(subject, Schema.from_dict(json.loads(body))).to_dict()
         except SchemaRegistryError as error:
-            return 404, {"error_code": 40403, "message": error.error_message}
+            code = 40403 if path[0] == "schemas" else 40401 if not is_known else 40402 if path[2:] else 40403
+            return 404, {"error_code": code, "message": error.error_message}
         return 404, {"error_code": 404, "message": "HTTP 404 Not Found"}
 
     def log_message(self, format: str, *args: Any) -> None:

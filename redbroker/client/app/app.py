@@ -584,8 +584,8 @@ class RedBroker(StreamSources):
         return before
 
     def health(self) -> dict[str, Any]:
-        """Return the app's state for a probe: `healthy`, `failure`, `streams`, and one dictionary for each subscription
-        and for each queue with a worker.
+        """Return the app's state for a probe: `healthy`, `failure`, `streams`, `schema_waits`, and one dictionary for
+        each subscription and for each queue with a worker.
         """
         states = {each: each.health() for each in self.runners}
         running = self._producer is not None and self.failure is None
@@ -595,6 +595,7 @@ class RedBroker(StreamSources):
             "subscriptions": [states[each] for each in self.running],
             "queues": [states[each] for each in self.working],
             "streams": None if self.streams is None else states[self.streams],
+            "schema_waits": self.schemas.problems(),
         }
 
     def counts(self) -> tuple[dict[str, int], dict[str, int]]:

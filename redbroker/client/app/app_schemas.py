@@ -17,6 +17,8 @@ __all__ = ["AppSchemas"]
 class Registered(Protocol):
     """The part of `TopicSchema` that this module uses."""
 
+    @property
+    def problem(self) -> str: ...
     def connect(self, registry: Registry) -> None: ...
     async def register(self, within_s: float | None) -> None: ...
 
@@ -64,6 +66,10 @@ class AppSchemas(dict[str, Sequence[Registered]]):
             else:
                 self._registry = Registry(url, timeout_s, mock_client(url) if is_mock else None)
         return self._registry
+
+    def problems(self) -> dict[str, str]:
+        """Why records wait for a schema, by topic."""
+        return {topic: each.problem for topic, schemas in self.items() for each in schemas if each.problem}
 
     async def register(self, topic: str, *, patient: bool = False) -> None:
         """Wait until records for a topic can be encoded. `patient`: without a time limit, for results of handlers."""

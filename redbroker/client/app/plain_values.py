@@ -13,14 +13,17 @@ from uuid import UUID
 
 from pydantic import TypeAdapter
 
+from redbroker.client.app.class_names import ClassNames, with_names
+from redbroker.client.differences import difference
 from redbroker.client.serializers import has_structs, serializer_for
+from redbroker.schemas.named import named
 from redbroker.streams.serdes import Serde
 
 __all__ = ["Converter", "converter_for", "in_state_as_json"]
 
 SIMPLE = frozenset((str, int, float, bool, bytes, type(None)))
-MARK = "\ud800"
-"""A key that no record has: UTF-8 cannot encode it."""
+MARK, NAME = "\ud800", "\ud801"
+"""Keys that no record has: UTF-8 cannot encode them."""
 NOT_IN_JSON: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     bytes: (lambda data: base64.b64encode(data).decode(), base64.b64decode),
     datetime: (datetime.isoformat, datetime.fromisoformat),
@@ -39,6 +42,8 @@ class Converter(NamedTuple):
 
     plain: Callable[[Any], Any]
     typed: Callable[[Any], Any]
+    by_name: Callable[[Any], Any] | None = None
+    """As `typed`, for plain values that have names. None if the type has no classes to choose from."""
 
 
 def converter_for(kind: Any) -> Converter:
@@ -54,9 +59,11 @@ def converter_for(kind: Any) -> Converter:
         )
     adapter: TypeAdapter[Any] = TypeAdapter(kind)
     dump, validate = adapter.serializer.to_python, adapter.validator.validate_python
+    names = ClassNames(adapter)
     return Converter(
         lambda value: _plain(dump(value, by_alias=True, warnings=False, round_trip=True)),
         lambda plain: validate(plain, strict=False, by_alias=True, by_name=True),
+        names.typed if names.has_classes else None,
     )
 
 
@@ -74,7 +81,8 @@ def _plain(value: Any) -> Any:
 def in_state_as_json(kind: Any, converter: Converter) -> Serde:
     """How streams store values of a topic with a schema. So their state does not depend on the registry.
 
-    A value is stored as that of a topic without a schema. If JSON would change it, it begins with ~.
+    A value is stored as that of a topic without a schema. If JSON would change it, it begins with ~, or with ~~ if it
+    has the names of its classes.
     """
     usual = serializer_for(kind)
     if kind in (str, bytes):
@@ -85,13 +93,16 @@ def in_state_as_json(kind: Any, converter: Converter) -> Serde:
             return usual.encode(value)
         except ValueError:
             plain = converter.plain(value)
-            converter.typed(plain)
+            read = converter.typed(plain)
+            if converter.by_name and difference(value, read):  # only its name shows the class in a union
+                return b"~~" + json.dumps(with_names(value, plain, _with_name), default=_marked).encode()
             return b"~" + json.dumps(plain, default=_marked).encode()
 
     def decode(data: bytes | None) -> Any:
         if data is None or data[:1] != b"~":
             return usual.decode(data)
-        return converter.typed(json.loads(data[1:], object_hook=_unmarked))
+        typed = converter.by_name if converter.by_name and data[:2] == b"~~" else converter.typed
+        return typed(json.loads(data.lstrip(b"~"), object_hook=_unmarked))
 
     return Serde(encode, decode)
 
@@ -102,5 +113,11 @@ def _marked(value: Any) -> dict[str, Any]:
     return {MARK: [type(value).__name__, NOT_IN_JSON[type(value)][0](value)]}
 
 
+def _with_name(plain: Any, name: str) -> Any:
+    return (plain if isinstance(plain, dict) else {MARK: plain}) | {NAME: name}
+
+
 def _unmarked(found: dict[str, Any]) -> Any:
+    if name := found.pop(NAME, None):
+        return named(found.get(MARK, found), name)
     return READ[found[MARK][0]](found[MARK][1]) if MARK in found else found

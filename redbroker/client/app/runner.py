@@ -27,6 +27,7 @@ from redbroker.client.app.outbox import Outbox
 from redbroker.client.app.processor import RecordProcessor
 from redbroker.client.app.retries import history_of
 from redbroker.client.app.runners import Runner
+from redbroker.client.app.schema_waits import WAITS, SchemaWaits
 from redbroker.client.app.subscription import Subscription
 from redbroker.client.clock import Clock
 from redbroker.client.connection import Connection
@@ -104,6 +105,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self._poll_records = max(self.consumer.config.max_poll_records, batch)
         self.counts = self.processor.counts
         self._task: asyncio.Task[Any] | None = None  # of `run`
+        self._waits = SchemaWaits()
         self._polling = False  # all polled records are submitted
 
     @property
@@ -116,7 +118,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
     def health(self) -> dict[str, Any]:
         """One entry of `RedBroker.health()["subscriptions"]`."""
         consumer, counts = self.consumer.health(), self.counts
-        stuck = self.executor.oldest_s > self.subscription.stuck_after_s
+        stuck = min(self.executor.oldest_s, self._waits.free_s) > self.subscription.stuck_after_s
         return {
             "topic": self.subscription.topic.name,
             "group": self.subscription.group,
@@ -163,6 +165,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
     async def run(self) -> None:
         """Read until cancelled; then finish running handlers, commit, and leave the group. Raises what stopped it."""
         self._task = asyncio.current_task()
+        WAITS.set(self._waits)
         async with self.consumer as consumer:
             topic, group = self.subscription.topic.name, self.subscription.group
             consumer.subscribe([topic], pattern=retries.retry_pattern(topic, group), listener=self)

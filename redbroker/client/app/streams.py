@@ -14,7 +14,7 @@ import logging
 import os
 import socket
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -37,6 +37,7 @@ from redbroker.streams.cache import CacheLimit
 from redbroker.streams.continuation import check_partition
 from redbroker.streams.counts import COMMITS, Counts
 from redbroker.streams.purge import purge_regularly
+from redbroker.streams.serdes import SchemaSerde
 from redbroker.streams.sizes import Sizes
 from redbroker.streams.task import BLOCKED_S, Task
 from redbroker.streams.topology import Subtopology, Topology
@@ -99,6 +100,7 @@ class StreamRunner(Runner, RebalanceListener):
         self.sizes = Sizes(connection.engine, self.tasks)
         self._blocked = asyncio.Event()  # a task has records, and waits for others
         self._running: dict[TaskName, asyncio.Task[None]] = {}
+        self._loading: dict[TopicPartition, asyncio.Task[None]] = {}  # partitions that wait for a schema
         self._failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._stopping = False
 
@@ -134,7 +136,7 @@ class StreamRunner(Runner, RebalanceListener):
                     each.result()
             finally:
                 self._stopping = True
-                await stop(*work)
+                await stop(*work, *self._loading.values())
                 await self.on_revoked(consumer.assignment())
 
     def health(self) -> dict[str, Any]:
@@ -206,8 +208,32 @@ class StreamRunner(Runner, RebalanceListener):
                 continue
             topic, partition = records[0].topic, records[0].partition
             task = self.tasks.get((self._subtopologies[topic].name, partition))
-            if task is not None and not task.add(topic, records):
+            if task is not None and not await self._waits_for_schemas(task, records) and not task.add(topic, records):
                 self.consumer.pause(TopicPartition(topic, partition), keep=True)
+
+    async def _waits_for_schemas(self, task: Task, records: Sequence[ConsumerRecord]) -> bool:
+        """Records whose times are in values with a missing schema have no order yet. Read them again later."""
+        first, source = records[0], task.inputs.by_topic[records[0].topic].source
+        if source.timestamp is None or not isinstance(values := source.value, SchemaSerde):
+            return False
+        if not values.schema.is_missing(records):
+            return False
+        at = TopicPartition(first.topic, first.partition)
+        self.consumer.pause(at)
+        await self.consumer.seek(at, first.offset)
+
+        async def resume_later() -> None:
+            try:
+                await values.schema.load(records)
+            finally:
+                del self._loading[at]
+            if (task.subtopology.name, at.partition) in self.tasks:
+                self._resume(at.partition, at.topic)
+
+        if at not in self._loading:
+            self._loading[at] = asyncio.create_task(resume_later())
+            self._loading[at].add_done_callback(self._ended)
+        return True
 
     async def _add_broken(self, broken: BrokenBatchError) -> None:
         """Continue after a batch that cannot be decoded. For its task, it is one record that fails."""

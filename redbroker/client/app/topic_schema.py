@@ -16,19 +16,25 @@ from functools import partial
 from typing import Any
 
 from redbroker.backoff import Backoff
+from redbroker.client.app.class_names import with_names
 from redbroker.client.app.handler_call import CURRENT
 from redbroker.client.app.own_serializers import in_state
-from redbroker.client.app.plain_values import Converter, converter_for, in_state_as_json
+from redbroker.client.app.plain_values import converter_for, in_state_as_json
+from redbroker.client.app.schema_waits import waiting
+from redbroker.client.differences import difference
 from redbroker.client.errors import DeliveryError, ProducerRecord, SerializationError
 from redbroker.client.serializers import JSON, reason, serializer_for
 from redbroker.errors import ErrorCode
 from redbroker.schemas.json_schema import JsonSchema
-from redbroker.schemas.protobuf import Protobuf, is_message, plain_of
+from redbroker.schemas.named import named
+from redbroker.schemas.protobuf import Protobuf, is_message
+from redbroker.schemas.protobuf_values import plain_of
 from redbroker.schemas.readers import Readers
 from redbroker.schemas.registry import Registry, RejectedError, UnavailableError, Written
 from redbroker.schemas.schema import Reader, Schema
 from redbroker.streams.serdes import SchemaSerde, Serde
 from redbroker.timeouts import timeout
+from redbroker.wire.schema_ids import head_of, with_id
 
 __all__ = ["TopicSchema"]
 
@@ -42,9 +48,11 @@ REJECTED_S = 5.0
 PAUSED: dict[asyncio.Timeout, tuple[float, int]] = {}
 """By time limit of a handler: the time that is left, and how many of its sends wait for a registry."""
 READ_AS = (
-    "send and declare what the schema is read as: datetime for a timestamp, date for a date, UUID for a uuid, and the"
-    " name for an enum"
+    "send and declare what the schema is read as: a datetime with the zone and the precision of the timestamp, a date"
+    " for a date, a UUID for a uuid, the name for an enum, a list for an array, and one field of a oneof. A float of"
+    " Python needs the type double"
 )
+FORMATS = ("AVRO", "PROTOBUF", "JSON")
 
 
 class TopicSchema:
@@ -52,6 +60,7 @@ class TopicSchema:
 
     serde    how it is encoded in the topic
     stored   the same in the state of streams
+    problem  why records wait; empty if none does
     """
 
     def __init__(self, topic: str, part: str, kind: Any, schema: Schema) -> None:
@@ -61,8 +70,8 @@ class TopicSchema:
             raise TypeError(f"{part}_schema needs a type. Fix: add {part}=dict, or a class such as {part}=Order.")
         self._topic, self.part, self._schema = topic, part, schema
         self._subject = schema._subject or f"{topic}-{part}"
-        self._plain, self._typed, self.stored = _conversions(part, kind, schema)
-        self._read_back = None if is_message(kind) else schema._read_back
+        self._write, self._typed, self._with_names, self.stored = _conversions(part, kind, schema)
+        self._problems: dict[object, str] = {}  # of the requests that are repeated
         self.serde = SchemaSerde(self._encode, self._decode)
         self.serde.schema = self
         self._head: bytes | None = None
@@ -70,18 +79,29 @@ class TopicSchema:
 
     def connect(self, registry: Registry) -> None:
         """The app starts. Forget all ids: the last start may have been a test."""
-        self._registry, self._readers, self._head = registry, Readers(registry, self._reader_of), None
+        self._registry, self._readers, self._head = (
+            registry,
+            Readers(registry, self._reader_of, subject=self._subject),
+            None,
+        )
         self._loading, self._registering = asyncio.Lock(), asyncio.Lock()  # one request at a time
+        self._failed: dict[bytes, tuple[str, float]] = {}  # why a schema could not be loaded, and when
         self._rejected, self._rejected_s = "", -math.inf
         self._problem, self._logged_s = "", -math.inf
 
-    async def load(self, data: Iterable[Any]) -> None:
-        """Wait until the registry has responded about the schemas of these keys or values."""
-        assert self._readers is not None
-        for each in filter(self._readers.is_missing, data):
-            async with self._loading:
-                if self._readers.is_missing(each):
-                    await self._retry(partial(self._readers.load, each))
+    @property
+    def problem(self) -> str:
+        return next(iter(self._problems.values()), "")
+
+    def is_missing(self, records: Iterable[Any]) -> bool:
+        """Whether these records need `load`."""
+        return any(self._missing(records))
+
+    async def load(self, records: Iterable[Any]) -> None:
+        """Wait until the registry has responded about the schemas of these records, and they can be used."""
+        for each in self._missing(records):
+            with waiting():
+                await self._retry(partial(self._load, each))
 
     async def register(self, within_s: float | None = None) -> None:
         """Wait until the schema has its id. Raises `SerializationError` if the registry rejects it.
@@ -90,7 +110,7 @@ class TopicSchema:
         """
         if self._head is not None or self._readers is None or self._schema._text is None:
             return
-        with _without_time_limit() as in_handler:
+        with _without_time_limit() as in_handler, waiting():
             try:
                 async with timeout(None if in_handler else within_s), self._registering:
                     if self._head is None and time.monotonic() - self._rejected_s > REJECTED_S:
@@ -104,13 +124,32 @@ class TopicSchema:
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    async def _register(self) -> None:
-        def head() -> bytes:
-            with self._registry.client() as client:
-                return self._schema._head(client, self._subject)
+    def _missing(self, records: Iterable[Any]) -> Iterator[Any]:
+        assert self._readers is not None
+        data = (with_id(getattr(each, self.part), each.headers, self.part) for each in records)
+        return filter(self._readers.is_missing, data)
 
+    async def _load(self, data: bytes) -> None:
+        """A schema that has just failed is not requested for each record. It does not delay other schemas."""
+        assert self._readers is not None
+        head = head_of(data)
+        async with self._loading:
+            error, failed_s = self._failed.pop(head, (None, -math.inf))
+            if error is not None and time.monotonic() - failed_s < PAUSE_S_MAX / 5:
+                self._failed[head] = error, failed_s
+                raise UnavailableError(error)
+            try:
+                if self._readers.is_missing(data):
+                    await self._readers.load(data)
+            except UnavailableError as failure:
+                self._failed[head] = str(failure), time.monotonic()
+                raise
+
+    async def _register(self) -> None:
         try:
-            self._head = await self._registry.call(head)
+            self._head = await self._registry.call(
+                partial(self._registry.ask, lambda client: self._schema._head(client, self._subject))
+            )
         except RejectedError as error:
             verb, fix = "rejects", "make it compatible with the earlier versions: new fields need defaults"
             if not self._schema._register:
@@ -123,24 +162,30 @@ class TopicSchema:
 
     async def _retry(self, request: Callable[[], Awaitable[object]]) -> None:
         backoff = Backoff(PAUSE_S, PAUSE_S_MAX, jitter=(0.8, 1.2))
-        while True:
-            try:
-                await request()
-                break
-            except UnavailableError as error:
-                self._problem = str(error)
-            if time.monotonic() - self._logged_s > LOG_S:
-                self._logged_s = time.monotonic()
-                log.warning("%s. Records of %s wait, and the request is repeated.", self._problem, self._topic)
-            await backoff.pause()
-        if self._problem:
+        try:
+            while True:
+                try:
+                    await request()
+                    break
+                except UnavailableError as error:
+                    self._problem = self._problems[backoff] = str(error)
+                if time.monotonic() - self._logged_s > LOG_S:
+                    self._logged_s = time.monotonic()
+                    log.warning("%s. Records of %s wait, and the request is repeated.", self._problem, self._topic)
+                await backoff.pause()
+        finally:
+            self._problems.pop(backoff, None)
+        if self._problem and not self._problems:
             log.info("The schema registry %s responds again.", self._registry.name)
             self._problem, self._logged_s = "", -math.inf
 
     def _reader_of(self, written: Written) -> Reader:
-        if written.format != self._schema._format:
+        def refuse(_: bytes) -> None:
             raise ValueError(f"it is {written.format}, and the topic is declared with {self._schema._format}")
-        return self._schema._reader(written)
+
+        if written.format not in FORMATS:
+            raise ValueError(f"it is {written.format}, which is not supported")
+        return self._schema._reader(written, self._with_names) if written.format == self._schema._format else refuse
 
     def _encode(self, value: Any) -> bytes | None:
         if value is None:
@@ -149,13 +194,7 @@ class TopicSchema:
             raise ValueError(f"{type(self._schema).__name__}() without a schema only reads. Fix: pass the schema")
         if self._head is None:
             raise ValueError("its schema has no id yet. Fix: start the app, and await topic.register_schemas()")
-        data = self._schema._write(self._plain(value))
-        if self._read_back is not None:
-            try:
-                self._typed(self._read_back(data))
-            except Exception as error:
-                raise ValueError(f"consumers would not decode it: {reason(error)}. Fix: {READ_AS}") from None
-        return self._head + data
+        return self._head + self._write(value)
 
     def _decode(self, data: bytes | None) -> Any:
         if data is None:
@@ -165,10 +204,13 @@ class TopicSchema:
         return self._typed(self._readers.read(data))
 
 
-def _conversions(part: str, kind: Any, schema: Schema) -> tuple[Callable[[Any], Any], Callable[[Any], Any], Serde]:
-    """From the type to what the schema encodes, back again, and how streams store the type."""
+def _conversions(
+    part: str, kind: Any, schema: Schema
+) -> tuple[Callable[[Any], bytes], Callable[[Any], Any], bool, Serde]:
+    """From the type to bytes, from what the schema reads to the type, whether that uses names, and the stored form."""
     if isinstance(schema, JsonSchema):
-        return *(JSON if kind is str else serializer_for(kind)), serializer_for(kind)
+        as_json = JSON if kind is str else serializer_for(kind)
+        return lambda value: schema._write(as_json.encode(value) or b""), as_json.decode, False, serializer_for(kind)
     if is_message(kind):
         if not isinstance(schema, Protobuf) or schema._message is not kind:
             raise TypeError(f"{part}={kind.__name__} has another schema. Fix: {part}_schema=Protobuf({kind.__name__}).")
@@ -177,28 +219,53 @@ def _conversions(part: str, kind: Any, schema: Schema) -> tuple[Callable[[Any], 
         def write(value: Any) -> bytes | None:
             return None if value is None else schema._write(same(value))
 
-        return same, same, in_state(Serde(write, kind.FromString))
+        return _verified(schema, same, same, None), same, False, in_state(Serde(write, kind.FromString))
     converter = converter_for(kind)
-    stored = in_state_as_json(kind, converter)
-    if isinstance(schema, Protobuf):
-        return partial(_checked, converter), lambda message: converter.typed(plain_of(message)), stored
-    return partial(_checked, converter), converter.typed, stored
+    to_plain, to_type, has_names = converter.plain, converter.typed, converter.by_name is not None
+    by_name = converter.by_name or to_type
+
+    def plain(value: Any) -> Any:
+        return with_names(value, to_plain(value)) if schema._has_choices else to_plain(value)
+
+    def typed(read: Any) -> Any:
+        if isinstance(schema, Protobuf):
+            if has_names and schema._text is None:
+                return by_name(named(plain_of(read), read.DESCRIPTOR.name))
+            return to_type(plain_of(read))
+        return (by_name if schema._has_choices or schema._text is None else to_type)(read)
+
+    def differs(value: Any, read: Any) -> str | None:
+        """A dict may stand for a class."""
+        problem = difference(value, read, defaults=True)
+        return difference(value, to_plain(read), defaults=True) if problem and isinstance(value, dict) else problem
+
+    return _verified(schema, plain, typed, differs, has_names), typed, has_names, in_state_as_json(kind, converter)
+
+
+def _verified(
+    schema: Schema, plain: Callable[[Any], Any], typed: Callable[[Any], Any],
+    differs: Callable[[Any, Any], str | None] | None, has_names: bool = False,
+) -> Callable[[Any], bytes]:  # fmt: skip
+    """A function that encodes a value. It decodes it, too, and raises unless consumers would get an equal one."""
+    read = bytes if schema._text is None else schema._read_back(has_names)
+
+    def write(value: Any) -> bytes:
+        data = schema._write(plain(value))
+        try:
+            found = typed(read(data))
+        except Exception as error:
+            raise ValueError(f"consumers would not decode it: {reason(error)}. Fix: {READ_AS}") from None
+        if differs is not None and (problem := differs(value, found)):
+            raise ValueError(f"consumers would not decode an equal value: {problem}. Fix: {READ_AS}")
+        return data
+
+    return write
 
 
 def _instance(kind: type, value: Any) -> Any:
     if not isinstance(value, kind):
         raise TypeError(f"{kind.__name__} is expected, not {type(value).__name__}")
     return value
-
-
-def _checked(converter: Converter, value: Any) -> Any:
-    """The plain value. Raises if consumers could not convert it back: a dataclass does not check its fields."""
-    plain = converter.plain(value)
-    try:
-        converter.typed(plain)
-    except Exception as error:
-        raise ValueError(f"consumers would not decode it: {reason(error)}") from None
-    return plain
 
 
 @contextlib.contextmanager
@@ -209,16 +276,16 @@ def _without_time_limit() -> Iterator[bool]:
     if limit is None or (limit not in PAUSED and (limit.expired() or limit.when() is None)):
         yield call is not None
         return
-    left_s, waiting = PAUSED.get(limit) or ((limit.when() or 0) - loop.time(), 0)
-    PAUSED[limit] = left_s, waiting + 1
+    left_s, sends = PAUSED.get(limit) or ((limit.when() or 0) - loop.time(), 0)
+    PAUSED[limit] = left_s, sends + 1
     with contextlib.suppress(RuntimeError):  # the handler has ended, and a task that it has started sends
         limit.reschedule(None)
     try:
         yield True
     finally:
-        _, waiting = PAUSED.pop(limit)
-        if waiting > 1:
-            PAUSED[limit] = left_s, waiting - 1
+        _, sends = PAUSED.pop(limit)
+        if sends > 1:
+            PAUSED[limit] = left_s, sends - 1
         else:
             with contextlib.suppress(RuntimeError):
                 limit.reschedule(loop.time() + left_s)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Generic, Unpack, overload
 
 from typing_extensions import TypeVar
@@ -150,7 +149,7 @@ class TypedTopic(Generic[K, V]):
     async def load_schemas(self, records: Sequence[ConsumerRecord]) -> None:
         """Wait for the schemas that `decode` needs for these records, also while the registry is unavailable."""
         for each in self.schemas:
-            await each.load(map(attrgetter(each.part), records))
+            await each.load(records)
 
     def encode(self, key: K | None, value: V | None) -> tuple[bytes | None, bytes | None]:
         """Return key and value as bytes. Raises `SerializationError` if one of them does not have its type."""

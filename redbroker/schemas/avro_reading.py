@@ -1,0 +1,170 @@
+"""Turns what fastavro has read with the writer's schema into a value of the reader's, by the rules of Avro."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from decimal import Decimal
+from functools import partial
+from typing import Any
+
+from redbroker.schemas.avro_types import Type
+from redbroker.schemas.named import named
+from redbroker.schemas.registry import library
+
+__all__ = ["Resolution", "default_of"]
+
+Convert = Callable[[Any], Any]
+DECIMAL_BYTES_MAX = 1_024
+"""The time to convert a number grows with the square of its size."""
+PROMOTIONS: dict[tuple[str, str], Convert] = {
+    ("int", "long"): int, ("int", "float"): float, ("int", "double"): float, ("long", "float"): float,
+    ("long", "double"): float, ("float", "double"): float, ("string", "bytes"): str.encode,
+    ("bytes", "string"): bytes.decode,
+}  # fmt: skip
+JSON_TYPES: dict[str, Any] = {
+    "null": type(None), "boolean": bool, "int": int, "long": int, "float": int | float, "double": int | float,
+    "array": list, "map": dict, "record": dict,
+}  # fmt: skip
+"""Of defaults. All others are text."""
+
+
+class Resolution:
+    """`with_names`: records and enums keep their name where a union has several."""
+
+    def __init__(self, with_names: bool) -> None:
+        self._with_names = with_names
+        self._records: dict[tuple[Type, Type], Convert] = {}
+
+    def of(self, theirs: Type, ours: Type, others: frozenset[str] = frozenset()) -> Convert:
+        """The conversion. If the types are incompatible, it raises when it is called: other branches may fit."""
+        if theirs.kind == "union":
+            branches = {str(at): self.of(each, ours, _names(theirs)) for at, each in enumerate(theirs.parts)}
+            if not theirs.is_optional:
+                return lambda value: branches[(item := value.popitem())[0]](item[1])
+            of_null, other = (branches[at] for at in ("01" if theirs.parts[0].kind == "null" else "10"))
+            return _same if of_null is other is _same else lambda value: (of_null if value is None else other)(value)
+        found = max(ours.parts if ours.kind == "union" else [ours], key=partial(_fit, theirs), default=ours)
+        if not _fit(theirs, found):
+            return partial(_incompatible, f"{theirs.name} cannot be read as {ours.name}")
+        convert, others = self._of_values(theirs, found), (others | _names(ours)) - {theirs.name, found.name}
+        if found.logical and (read := _logical(theirs) or _logical(found)):  # the writer's has the unit or the scale
+            convert = read if _logical(theirs) and theirs.kind != "record" else _after(convert, read)
+        if self._with_names and others and found.full_name:
+            return _after(convert, partial(named, name=found.name, others=others))
+        return convert
+
+    def _of_values(self, theirs: Type, ours: Type) -> Convert:
+        if theirs.kind == "record":
+            return self._records.get((theirs, ours)) or self._of_record(theirs, ours)
+        if theirs.kind == "enum":
+            known, other = set(ours.given["symbols"]), ours.given.get("default")
+            symbols = {at: each if each in known else other for at, each in enumerate(theirs.given["symbols"])}
+            return lambda at: symbols[at] or _incompatible(f"{ours.name} lacks {theirs.given['symbols'][at]}", at)
+        if not theirs.parts or (item := self.of(theirs.parts[0], ours.parts[0])) is _same:
+            return PROMOTIONS.get((theirs.kind, ours.kind), _same)
+        if theirs.kind == "array":
+            return lambda items: list(map(item, items))
+        return lambda items: dict(zip(items, map(item, items.values()), strict=True))
+
+    def _of_record(self, theirs: Type, ours: Type) -> Convert:
+        steps: list[tuple[str, str | None, Convert]] = []
+
+        def convert(value: dict[str | None, Any]) -> dict[str, Any]:
+            found = {}
+            for name, source, step in steps:  # a comprehension would need one more frame for each level
+                found[name] = step(value.get(source))
+            return found
+
+        self._records[theirs, ours] = convert  # it may contain itself
+        written = {given["name"]: each for given, each in theirs.fields}
+        for given, each in ours.fields:
+            name = given["name"]
+            if source := next((one for one in (name, *given.get("aliases", ())) if one in written), None):
+                steps.append((name, source, self.of(written[source], each)))
+            elif "default" in given:
+                steps.append((name, None, partial(_default, each, given["default"])))
+            else:
+                steps.append((name, None, partial(_incompatible, f"{ours.name}.{name} is missing, and has no default")))
+        if steps == [(name, name, _same) for name in written]:
+            self._records[theirs, ours] = _same
+        return self._records[theirs, ours]
+
+
+def default_of(one: Type, given: Any) -> Any:
+    """The value of a default, as if it had been written. Raises ValueError if it does not have the type."""
+    if one.kind == "union":
+        for each in one.parts:
+            try:
+                return default_of(each, given)
+            except ValueError:
+                continue
+    if one.kind in ("float", "double") and isinstance(given, int | float | str):
+        return float(given)
+    if one.kind == "union" or not isinstance(given, JSON_TYPES.get(one.kind, str)):
+        raise ValueError(f"the default {given!r} is no {one.name}")
+    if one.kind == "record":
+        return {
+            field["name"]: default_of(each, given.get(field["name"], field.get("default")))
+            for field, each in one.fields
+        }
+    if one.kind == "array":
+        return [default_of(one.parts[0], each) for each in given]
+    if one.kind == "map":
+        return {key: default_of(one.parts[0], each) for key, each in given.items()}
+    return (_logical(one) or _same)(given.encode("latin-1") if one.kind in ("bytes", "fixed") else given)
+
+
+def _fit(theirs: Type, ours: Type) -> int:
+    """How well a type is read as another one; 0 if it is not. In a union, the first of the best branches is used."""
+    if theirs.kind != ours.kind:
+        return (theirs.kind, ours.kind) in PROMOTIONS
+    if theirs.kind == "fixed" and theirs.given["size"] != ours.given["size"]:
+        return 0
+    if theirs.full_name == ours.full_name:
+        return 4
+    aliases = ours.given.get("aliases", ())
+    return 3 if theirs.full_name in aliases else 2 * (theirs.name in (ours.name, *aliases))
+
+
+def _names(one: Type) -> frozenset[str]:
+    return frozenset(each.name for each in one.parts if each.full_name and one.kind == "union")
+
+
+def _logical(one: Type) -> Convert | None:
+    """What reads the logical type; None if there is none."""
+    if one.logical in ("bytes-decimal", "fixed-decimal"):
+        return partial(_decimal, one.given.get("scale", 0))
+    if one.logical == "fixed-duration":
+        return _duration if one.given["size"] == 12 else None
+    read = one.logical and library("fastavro.read").LOGICAL_READERS.get(one.logical)
+    return (lambda value: read(value, one.given, None)) if read else None
+
+
+def _decimal(scale: int, data: bytes) -> Decimal:
+    """fastavro would round a number with more digits than its precision."""
+    if len(data) > DECIMAL_BYTES_MAX:
+        raise ValueError(f"it has a decimal of more than {DECIMAL_BYTES_MAX:,} bytes")
+    return Decimal(f"{int.from_bytes(data, signed=True)}E-{scale}")
+
+
+def _duration(data: bytes) -> timedelta | bytes:
+    """A month has no fixed number of days, so a duration with months stays bytes."""
+    months, days, ms = (int.from_bytes(data[at : at + 4], "little") for at in (0, 4, 8))
+    return data if months else timedelta(days, milliseconds=ms)
+
+
+def _after(first: Convert, second: Convert) -> Convert:
+    return second if first is _same else lambda value: second(first(value))
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+def _default(one: Type, given: Any, _: None) -> Any:
+    return default_of(one, given)  # each value gets lists and dicts of its own
+
+
+def _incompatible(why: str, _: Any) -> Any:
+    raise ValueError(f"its schema is incompatible with that of the app: {why}")

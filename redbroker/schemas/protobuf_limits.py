@@ -1,0 +1,62 @@
+"""Limits what a Protobuf value may cost. An empty message has two bytes, but needs memory for each of its fields."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from redbroker.errors import KafkaError
+from redbroker.value_limits import ITEMS_MAX, TOO_MANY
+from redbroker.wire.record_set import read_varint
+
+__all__ = ["check_of"]
+
+
+def check_of(descriptor: Any) -> Callable[[bytes], bytes]:
+    """A function that returns the bytes of a message, or raises ValueError. It reads only large values."""
+    kinds = [descriptor]
+    for each in kinds:
+        kinds += {field.message_type for field in each.fields} - {None, *kinds}
+    widest = max(len(each.fields) for each in kinds)
+
+    def check(data: bytes) -> bytes:
+        if len(data) * (widest + 2) > 2 * ITEMS_MAX:
+            try:
+                _count(descriptor, data)
+            except (IndexError, KafkaError):
+                raise ValueError("its bytes do not match its Protobuf schema") from None
+        return data
+
+    return check
+
+
+def _count(descriptor: Any, data: bytes) -> None:
+    items, waiting = 0, [(descriptor, 0, len(data))]
+    while waiting:
+        kind, at, end = waiting.pop()
+        if at >= end:
+            continue
+        tag, at = _unsigned(data, at)
+        field, wire_type, inner = kind and kind.fields_by_number.get(tag >> 3), tag & 7, None
+        size, at = _unsigned(data, at) if wire_type in (0, 2) else (0, at)
+        size = {1: 8, 2: size, 5: 4}.get(wire_type, 0)
+        items += 1
+        if field and field.message_type:
+            items += len(field.message_type.fields)
+            inner = (field.message_type, at, at + size if wire_type == 2 else end)
+        elif field and wire_type == 2 and field.type not in (field.TYPE_STRING, field.TYPE_BYTES):  # packed numbers
+            width = {1: 8, 6: 8, 16: 8, 2: 4, 7: 4, 15: 4}.get(field.type)  # double, float and the fixed types
+            items += size // width if width else len(data[at : at + size].translate(None, bytes(range(128, 256))))
+        if items > ITEMS_MAX:
+            raise ValueError(TOO_MANY)
+        if inner and wire_type == 3:  # a group has no size, and ends with a tag
+            waiting += [(kind, end, end), inner]
+        elif wire_type == 4 and waiting and waiting[-1][1] == end:
+            waiting[-1] = waiting[-1][0], at, end
+        else:
+            waiting += [(kind, at + size, end), inner] if inner and size else [(kind, at + size, end)]
+
+
+def _unsigned(data: bytes, at: int) -> tuple[int, int]:
+    number, at = read_varint(data, at)
+    return (number << 1) ^ (number >> 63), at

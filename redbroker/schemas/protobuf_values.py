@@ -1,0 +1,95 @@
+"""Converts between Protobuf messages and plain values."""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from redbroker.schemas.registry import library
+
+__all__ = ["message_of", "plain_of"]
+
+log = logging.getLogger(__name__)
+
+TIME, SPAN = "google.protobuf.Timestamp", "google.protobuf.Duration"
+STRUCT, LIST, VALUE = "google.protobuf.Struct", "google.protobuf.ListValue", "google.protobuf.Value"
+
+
+def plain_of(message: Any) -> Any:
+    """A message as a dict. Optional fields that are not set are None, enums are names, and timestamps datetimes."""
+    name = message.DESCRIPTOR.full_name
+    if name in (TIME, SPAN):
+        if message.nanos % 1000:
+            _warn_once(name)
+        return message.ToDatetime(UTC) if name == TIME else message.ToTimedelta()
+    if name == VALUE:
+        kind = message.WhichOneof("kind")
+        return (
+            None
+            if kind in (None, "null_value")
+            else _plain(message.DESCRIPTOR.fields_by_name[kind], getattr(message, kind))
+        )
+    plain: dict[str, Any] = {}
+    for field in message.DESCRIPTOR.fields:
+        value = getattr(message, field.name)
+        if field.has_presence:
+            plain[field.name] = _plain(field, value) if message.HasField(field.name) else None
+        else:
+            plain[field.name] = _each(field, value, _plain)
+    return plain.popitem()[1] if name in (STRUCT, LIST) else plain
+
+
+def message_of(descriptor: Any, plain: Any) -> Any:
+    """The opposite of `plain_of`."""
+    name, kind = descriptor.full_name, library("google.protobuf.message_factory").GetMessageClass(descriptor)
+    if isinstance(plain, kind):
+        return plain
+    if (name == TIME and isinstance(plain, datetime)) or (name == SPAN and isinstance(plain, timedelta)):
+        message = kind()
+        (message.FromDatetime if name == TIME else message.FromTimedelta)(plain)
+        return message
+    if name == VALUE:
+        kinds = {type(None): "null", bool: "bool", str: "string", dict: "struct", list: "list", object: "number"}
+        plain = {
+            next(f"{word}_value" for each, word in kinds.items() if isinstance(plain, each)): 0
+            if plain is None
+            else plain
+        }
+    elif name in (STRUCT, LIST):
+        plain = {descriptor.fields[0].name: plain}
+    elif not isinstance(plain, Mapping):
+        raise TypeError(f"{descriptor.name} is expected, not {type(plain).__name__}")
+    arguments, fields = dict(plain), descriptor.fields_by_name
+    for key, value in plain.items():
+        if value is not None and key in fields and fields[key].message_type is not None:
+            arguments[key] = (
+                _message(fields[key], value) if fields[key].has_presence else _each(fields[key], value, _message)
+            )
+    return kind(**arguments)
+
+
+def _each(field: Any, value: Any, convert: Callable[[Any, Any], Any]) -> Any:
+    """Convert the items of a map or a list, or a single value."""
+    if isinstance(value, str | bytes | int | float):
+        return convert(field, value)
+    if field.message_type is not None and field.message_type.GetOptions().map_entry:
+        return {key: convert(field.message_type.fields_by_name["value"], value[key]) for key in value}
+    return [convert(field, each) for each in value]
+
+
+def _plain(field: Any, value: Any) -> Any:
+    if field.enum_type is not None and value in field.enum_type.values_by_number:
+        return field.enum_type.values_by_number[value].name
+    return value if field.message_type is None else plain_of(value)
+
+
+def _message(field: Any, value: Any) -> Any:
+    return value if field.message_type is None else message_of(field.message_type, value)
+
+
+@functools.cache
+def _warn_once(name: str) -> None:
+    log.warning("A %s has nanoseconds, and is cut to microseconds. To keep them, use the Protobuf class as type.", name)

@@ -1,0 +1,64 @@
+"""All schemas that registries accept are read. The usual ones are compared with Java in `tests/clients/schemas`."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import Any
+
+import pytest
+
+from redbroker import Avro
+from redbroker.schemas.registry import Written
+from tests.support.schemas import logical, record
+
+MILLIS, SECOND = logical("long", "timestamp-millis"), datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
+
+
+def read(theirs: Any, ours: Any, data: bytes, *references: Any) -> Any:
+    texts = {str(at): json.dumps(each) for at, each in enumerate(references)}
+    return Avro(ours)._reader(Written("AVRO", json.dumps(theirs), texts))(data)
+
+
+@pytest.mark.parametrize(
+    ("theirs", "data", "value"),
+    [
+        (("long", "none"), b"\2", 1),
+        (({"type": "array", "items": "int"}, None), b"\0", []),
+        ({"type": "enum", "name": "a-b", "symbols": ["not valid"], "default": "other"}, b"\0", "not valid"),
+        (logical("bytes", "decimal"), b"\2a", b"a"),
+        (logical("bytes", "decimal", precision=1, scale=2), b"\2a", b"a"),
+        (logical("bytes", "decimal", precision=2, scale=1), b"\4\4\xd2", Decimal("123.4")),
+        (logical("string", "date"), b"\2a", "a"),
+        (logical("fixed", "duration", name="Span", size=12), b"\1" + bytes(11), b"\1" + bytes(11)),
+        ({"type": {"type": "long"}}, b"\2", 1),
+    ],
+)
+def test_flaws_of_the_writers_schema_do_not_matter(theirs: Any, data: bytes, value: Any) -> None:
+    assert read(record(field=theirs), None, data) == {"field": value}
+
+
+@pytest.mark.parametrize(
+    ("theirs", "ours", "value"),
+    [("long", MILLIS, SECOND), (MILLIS, "long", 1000), (MILLIS, logical("long", "timestamp-micros"), SECOND)],
+)
+def test_the_reader_decides_whether_a_number_is_a_time_and_the_writer_its_unit(
+    theirs: Any, ours: Any, value: Any
+) -> None:
+    assert read(record(at=theirs), record(at=ours), b"\xd0\x0f") == {"at": value}
+
+
+def test_references_may_be_branches_and_may_each_define_the_same_type() -> None:
+    money = record("Money", cents="long")
+    events = record("a.In", sum=money), record("a.Out", sum=money, fee="Money")
+    assert read(["a.In", "a.Out"], None, b"\2\4\6", *events) == {"sum": {"cents": 2}, "fee": {"cents": 3}}
+    assert read("a.In", None, b"\4", *events) == {"sum": {"cents": 2}}
+
+
+def test_values_do_not_share_a_default() -> None:
+    reader = Avro(record(tags=({"type": "array", "items": "string"}, [])))._reader(
+        Written("AVRO", json.dumps(record()), {})
+    )
+    reader(b"")["tags"].append("changed")
+    assert reader(b"") == {"tags": []}
