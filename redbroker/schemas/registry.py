@@ -100,11 +100,14 @@ class Registry:
         self._timeout_s, self.mock = timeout_s, mock
         self._configs: list[dict[str, Any]] = []
         for each in NEXT_URL.split(url):
-            config = dict(*self._configs[:1], url=LOGIN.sub("", each))  # httpx logs the URL
+            config: dict[str, Any] = dict(*self._configs[:1], url=LOGIN.sub("", each))  # httpx logs the URL
             if login := LOGIN.search(each):  # without one, it has that of the first URL
                 user, _, password = login[1].partition(":")
                 config["basic.auth.user.info"] = f"{unquote(user)}:{unquote(password)}"
             self._configs.append(config | {"timeout": timeout_s, "max.retries": 0})
+        for config in self._configs:
+            if config["url"].startswith("http://"):  # then each client need not read all certificates
+                config["ssl.ca.location"] = False
         self.name = ",".join(each["url"] for each in self._configs)
         self._threads = threading.Semaphore(THREADS_MAX)
 
@@ -179,18 +182,7 @@ class Registry:
     def written(self, id: int | str, subject: str | None = None) -> Written:
         """Return the schema with an id or a GUID. `subject`: where the registry looks first. It blocks."""
         context = context_of(subject or "")
-        try:
-            try:
-                schema = self.ask(partial(_by_id, id, subject, None))
-            except RejectedError:
-                if subject is None:
-                    raise
-                subject = context or None  # with the record-name strategies, it has another subject
-                schema = self.ask(partial(_by_id, id, subject, None))
-        except RejectedError:
-            if self._is_empty():
-                raise self.unavailable("it has no schemas at all. Fix: restore them, or correct the URL") from None
-            raise
+        schema, subject = self.ask(partial(self._find, id, subject))
         if _changes_values(schema):
             raise UnreadableError("it has rules that change values, such as encryption. These are not supported")
         if schema.schema_type == "PROTOBUF":
@@ -207,11 +199,21 @@ class Registry:
         except RejectedError as error:
             raise UnreadableError(f"a schema that it refers to is missing: {error}. Fix: restore it") from None
 
-    def _is_empty(self) -> bool:
-        """Whether a real registry says that it has no subjects: it has lost its data, or is another one."""
-        with contextlib.suppress(RejectedError, UnavailableError):
-            return not self.name.startswith("mock://") and self.ask(lambda client: client.get_subjects() == [])
-        return False
+    def _find(self, id: int | str, subject: str | None, client: Any) -> tuple[Any, str | None]:
+        """The schema, and with which subject it is found. With the record-name strategies, it has another one."""
+        for each in dict.fromkeys([subject, context_of(subject or "") or None]):
+            try:
+                return _by_id(id, each, None, client), each
+            except library("confluent_kafka.schema_registry").SchemaRegistryError as error:
+                if error.http_status_code != 404:
+                    raise
+                missing = error
+        is_empty = False
+        with contextlib.suppress(Exception):  # a user may lack the right to list them
+            is_empty = not self.name.startswith("mock://") and client.get_subjects() == []
+        raise (
+            self.unavailable("it has no schemas at all. Fix: restore them, or correct the URL") if is_empty else missing
+        )
 
     def unavailable(self, why: str) -> UnavailableError:
         """The error that names this registry."""

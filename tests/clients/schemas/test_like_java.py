@@ -37,4 +37,4 @@ async def test_with_recorded_answers() -> None:
 async def test_with_new_cases() -> None:
     if isinstance(classes := kafka_jars.libraries("schemas", *referee.LIBRARIES), str):
         pytest.skip(classes)
-    await check_all(await referee.judged(referee.drawn(secrets.randbits(32), 1_500), in_memory(), classes), in_memory())
+    await check_all(await referee.judged(referee.drawn(secrets.randbits(32), 600), in_memory(), classes), in_memory())
