@@ -13,6 +13,7 @@ import java.io.BufferedReader;
 import java.io.ByteArrayOutputStream;
 import java.io.InputStreamReader;
 import java.nio.charset.StandardCharsets;
+import java.util.Arrays;
 import java.util.Base64;
 import java.util.HexFormat;
 import org.apache.avro.Schema;
@@ -49,7 +50,9 @@ public class Referee {
         Object value = reader.read(null, decoders.jsonDecoder(schema, asked.get("value").toString()));
         var theirs = new ByteArrayOutputStream();
         write(schema, value, EncoderFactory.get().binaryEncoder(theirs, null));
-        Object read = new GenericDatumReader<>(schema, later).read(null, decoders.binaryDecoder(ours, null));
+        // Avro 1.12.2 wants eight bytes for each float of an array that it reads as doubles.
+        byte[] padded = Arrays.copyOf(ours, ours.length + 64);
+        Object read = new GenericDatumReader<>(schema, later).read(null, decoders.binaryDecoder(padded, null));
         Object same = reader.read(null, decoders.binaryDecoder(ours, null));
         return answer(theirs.toByteArray(), json(schema, value).equals(json(schema, same)), json(later, read));
     }
