@@ -262,22 +262,25 @@ def guarded(request: pytest.FixtureRequest, jars: Path, tmp_path: Path) -> Itera
 
 
 def test_each_right_is_needed(java: LineProcess, jars: Path, tmp_path: Path, guarded: SecureServers) -> None:
-    admin, bob = (guarded.login("sasl_plaintext", "PLAIN", user) for user in ("admin", "bob"))
+    """Each start lacks one right. With two, the client reports the one whose response comes first."""
+    admin, alice, bob = (guarded.login("sasl_plaintext", "PLAIN", user) for user in ("admin", "alice", "bob"))
     app = Application(java, jars, tmp_path, "words", admin)
 
-    def allow(kind: ResourceType, prefix: str, *operations: AclOperation) -> None:
+    def allow(kind: ResourceType, prefix: str, *operations: AclOperation, user: str = "bob") -> None:
         acls = [
-            AclBinding(kind, prefix, ResourcePatternType.PREFIXED, "User:bob", "*", each, AclPermissionType.ALLOW)
+            AclBinding(kind, prefix, ResourcePatternType.PREFIXED, f"User:{user}", "*", each, AclPermissionType.ALLOW)
             for each in operations
         ]
         for future in app.admin.create_acls(acls).values():
             future.result(30)
 
     try:
+        allow(ResourceType.TRANSACTIONAL_ID, "words-", AclOperation.WRITE, user="alice")
+        allow(ResourceType.TOPIC, "words-", AclOperation.READ, AclOperation.WRITE, user="alice")
         allow(ResourceType.TRANSACTIONAL_ID, "words-", AclOperation.WRITE)
         allow(ResourceType.TOPIC, "words-lines", AclOperation.READ)
-        app.fails("GroupAuthorizationException", "one", login=bob)
         allow(ResourceType.GROUP, "words", AclOperation.READ)
+        app.fails("GroupAuthorizationException", "one", login=alice)
         app.fails("TopicAuthorizationException", "one", login=bob)
         allow(ResourceType.TOPIC, "words-counts", AclOperation.READ, AclOperation.WRITE)
         app.start("one", login=bob)

@@ -12,7 +12,7 @@ from confluent_kafka.schema_registry import Schema
 
 from redbroker import Avro, JsonSchema, Protobuf, RedBroker
 from redbroker.config import Settings
-from redbroker.console import context
+from redbroker.console import context, messages
 from redbroker.operations import schema_values
 from redbroker.operations.schema_values import SchemaValues
 from redbroker.wire.records import Record
@@ -128,6 +128,7 @@ PAGES = ["/topics/orders", "/topics/orders/messages/0/1", "/dead-letters/dead", 
 @pytest.mark.usefixtures("stored")
 def test_the_console_shows_json(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(context, "SCHEMAS_S", 30)
+    monkeypatch.setattr(messages, "SEARCH_S", 30)  # a search that loads a schema must end in one request
     with running_console(valkey.url) as site:
         for path in PAGES:
             assert "PAID" in site.text(path)
