@@ -10,9 +10,11 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 
+from redbroker.backoff import Backoff
 from redbroker.config import Settings
 from redbroker.engine.quorum.changes import newest_state
 from redbroker.engine.quorum.creation import create
@@ -198,7 +200,9 @@ def a_quorum(
                 voter.start(wait=False)
             for voter in electorate:
                 voter.wait_ready()
-            asyncio.run(create(quorum.settings, addresses, copies_min))
+            # On a busy machine, new voters may need longer for their first reply than the command waits.
+            attempt = partial(create, quorum.settings, addresses, copies_min)
+            asyncio.run(Backoff(0.1, 1).retry(attempt, lambda error: "no reply" in str(error), within_s=30))
             quorum.wait_in_sync()
             yield quorum
     finally:
