@@ -17,6 +17,7 @@ from tests.support.servers import Server, wait_until
 
 RATE = 2_000_000
 VALUE = bytes(10_000)
+RATES = pytest.mark.real_time("a real client must reach a number of bytes per second")
 
 
 @pytest.fixture(scope="module")
@@ -94,6 +95,7 @@ def leaders(cluster: Cluster) -> list[list[int]]:
     return list(by_worker.values())
 
 
+@RATES
 def test_the_quota_holds_on_three_workers_and_moves_with_the_load(three: Cluster) -> None:
     first, second, *_ = leaders(three)
     load = Load(three, "limited")
@@ -109,6 +111,7 @@ def test_the_quota_holds_on_three_workers_and_moves_with_the_load(three: Cluster
         assert 0.85 < load.share(7) < 1.1, "while the load moves"
 
 
+@RATES
 def test_a_consumer_gets_its_quota(three: Cluster) -> None:
     """A response can contain the quota of one second."""
     producer = Producer({"bootstrap.servers": three.bootstrap, "client.id": "free", "linger.ms": 5})
@@ -128,6 +131,7 @@ def test_a_consumer_gets_its_quota(three: Cluster) -> None:
     assert 2 < sum(size for at_s, size in sizes if at_s > end_s - 3) / RATE < (3 + 1) * 1.05
 
 
+@RATES
 def test_another_client_is_not_limited(three: Cluster) -> None:
     load = Load(three, "free")
     load.partitions = list(range(12))

@@ -194,6 +194,7 @@ async def test_compaction_survives_a_killed_master(cluster: Cluster) -> None:
                 await asyncio.sleep(0.05)
 
 
+@pytest.mark.real_time("a real producer must fill Redis faster than records expire")
 async def test_producers_faster_than_retention_are_slowed_down_without_errors(often: None) -> None:
     """More data than fits into Redis: no record fails, and memory stays bounded."""
     with Server("--maxmemory", "40mb") as small:
