@@ -122,7 +122,8 @@ def test_the_command_line_lists_and_ends_transactions(cluster: Cluster, jars: Pa
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
-    producer = Producer({"bootstrap.servers": cluster.bootstrap, "transactional.id": topic})
+    outlasts_the_tools = {"transaction.timeout.ms": 600_000}
+    producer = Producer({"bootstrap.servers": cluster.bootstrap, "transactional.id": topic, **outlasts_the_tools})
     producer.init_transactions(10)
     producer.begin_transaction()
     producer.produce(topic, b"a", partition=0)
