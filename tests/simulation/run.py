@@ -6,7 +6,7 @@ Besides those of the checkers, it finds these anomalies:
 
 | anomaly | what it is |
 |---|---|
-| unfinished | at the end, a reader or a group has not reached the last record, or a transaction is open |
+| unfinished | at the end, a reader or a group has not reached the end, a transaction is open, or outputs wait |
 | never-ends | a client, or the final read, has not ended in time |
 | client-failed | a client has ended with an exception, although it had started |
 | unhandled-error | the event loop has reported an exception that no code has handled |
@@ -55,7 +55,7 @@ class Load:
 
 LOADS = {
     "groups": Load({ALL: 3}, ("sdk-writes", "engine-writes"), ("sdk-reads", "sdk-joins", "sdk-joins"), 4),
-    "transactions": Load({PAYMENTS: 3, RECEIPTS: 3}, ("sdk-transactions",), ("sdk-chains", "sdk-chains"), 6),
+    "transactions": Load({PAYMENTS: 3, RECEIPTS: 3}, ("sdk-transactions",) * 2, ("sdk-chains", "sdk-chains"), 5),
     "handlers": Load({TASKS: 2, BURIED: 1}, ("tasks-writes",), ("sdk-handlers", "sdk-handlers"), 8),
     "queues": Load(
         {JOBS: 2}, ("jobs-writes", "delayed-writes"), ("engine-members", "engine-members", "sdk-members"), 2
@@ -178,6 +178,8 @@ async def describe(world: World, load: Load) -> None:
                     world.anomaly("unfinished", f"{name}:{number}: {bounds}")
         if topic == ORDERS:
             await find_anomalies(engine, final)
+            for key in world.network.redis.command("KEYS", "*:outbox"):
+                world.anomaly("unfinished", f"{key.decode()} has outputs")
     if topic == JOBS:
         await describe_jobs(URL, final)
     if topic in (ALL, PAYMENTS):

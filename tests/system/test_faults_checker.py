@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from tests.system.faults.checker import Policy, Verdict, check
 from tests.system.faults.history import payload, value_of
+from tests.system.faults.place import HANDLER_ATTEMPTS
 
 LOG = "t:0"
 Ops = list[dict[str, Any]]
@@ -202,6 +203,18 @@ def test_handlers_must_handle_everything_and_keep_the_order_of_a_key() -> None:
     assert named([*good, *tasks(1, 2)]).valid
     assert named([*good, *tasks(1, 11, 2)]).fatal() == {"key-reordered": 1}
     assert named([*good, *tasks(2, 11)]).valid, "the order of other keys is free"
+
+
+def test_a_record_has_a_second_dead_letter_only_after_a_second_last_attempt_and_a_fault() -> None:
+    last = [handled(1, "invoke"), handled(1, "fail") | {"attempt": HANDLER_ATTEMPTS}]
+    earlier = [handled(1, "invoke"), handled(1, "fail") | {"attempt": 1}]
+    twice = [
+        *tasks(1),
+        op("poll", "ok", "final", records=[[0, 1, a_task(1)], [1, 1, a_task(1)]]) | {"log": "tasks.dlq:0"},
+    ]
+    assert named([*last, *last, *twice]).valid
+    assert named([*earlier, *last, *twice]).fatal() == {"doubled-letter": 1}
+    assert named([*last, *last, *twice], Policy(faultless=True)).fatal() == {"duplicate": 1}
 
 
 def test_without_faults_no_group_stands_still_and_no_process_logs_an_error() -> None:

@@ -41,7 +41,7 @@ from typing import Any
 
 from tests.system.faults.group_checker import GroupChecker
 from tests.system.faults.handler_checker import HandlerChecker
-from tests.system.faults.place import TRANSACTION_TIMEOUT_S
+from tests.system.faults.place import BURIED, TRANSACTION_TIMEOUT_S
 from tests.system.faults.queue_checker import QueueChecker
 from tests.system.faults.transaction_checker import TransactionChecker
 from tests.system.faults.verdict import Verdict
@@ -173,7 +173,7 @@ class Checker:
         for offset, epoch, value in records:
             log.records[offset] = (epoch, value)
             first = log.where.setdefault(value, offset)
-            if first != offset:
+            if first != offset and (self.policy.faultless or not name.startswith(f"{BURIED}:")):  # see HandlerChecker
                 writer = self.writers[value.partition(":")[0]]
                 self.verdict.add("duplicate", writer.idempotent, f"{name}: {value} at {first} and {offset}")
 

@@ -3,6 +3,7 @@
 | anomaly | what it is |
 |---|---|
 | unhandled | a record was neither handled nor copied to the dead-letter topic |
+| doubled-letter | a record has more dead letters than last attempts that have failed |
 | key-reordered | a record was handled for the first time before the one with its key that is before it in the log |
 
 A record may be handled twice. A retry follows later, so only first attempts have an order.
@@ -10,10 +11,11 @@ A record may be handled twice. A retry follows later, so only first attempts hav
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from tests.system.faults.place import BURIED, KEYS, TASKS
+from tests.system.faults.place import BURIED, HANDLER_ATTEMPTS, KEYS, TASKS
 from tests.system.faults.verdict import Verdict
 
 if TYPE_CHECKING:
@@ -29,6 +31,7 @@ class HandlerChecker:
         """When each value was first handled, as the number of the operation."""
         self._ended: dict[str, int] = {}
         self._done: set[str] = set()
+        self._exhausted = Counter[str]()
         self._number = 0
 
     def add(self, op: dict[str, Any]) -> None:
@@ -42,10 +45,16 @@ class HandlerChecker:
         self._ended.setdefault(op["value"], self._number)
         if op["type"] == "ok":
             self._done.add(op["value"])
+        elif op.get("attempt") == HANDLER_ATTEMPTS:
+            self._exhausted[op["value"]] += 1
 
     def check(self, final: Mapping[str, FinalLog]) -> None:
         """Compare what was handled with the final logs."""
-        buried = {value for name, log in final.items() if name.startswith(f"{BURIED}:") for value in log.where}
+        letters = [log for name, log in final.items() if name.startswith(f"{BURIED}:")]
+        buried = Counter(value for log in letters for _, value in log.records.values())
+        for value, count in buried.items():
+            if count > max(1, self._exhausted[value]):
+                self._verdict.add("doubled-letter", True, f"{value}: {count} dead letters")
         for name, log in final.items():
             if not name.startswith(f"{TASKS}:"):
                 continue

@@ -17,6 +17,8 @@ from tests.system.faults.sdk_clients import sdk_writes
 
 POISON_EVERY = 50
 """Each such record fails at every attempt."""
+SLOW_RECORDS = 20
+"""Some calls last until up to so many more records were sent. So handlers run when a fault begins."""
 IDLE_S = 5.0
 """After this time without a record, all are handled."""
 
@@ -44,7 +46,7 @@ async def sdk_handlers(place: Place) -> None:
         last, value = time.monotonic(), value_of(stored)
         words = {"log": place.log(ctx.origin.partition), "value": value, "attempt": ctx.attempt}
         place.history.add("handle", "invoke", **words)
-        await asyncio.sleep(random.uniform(0, 0.02))
+        await asyncio.sleep(random.uniform(0, SLOW_RECORDS / place.rate if random.random() < 0.3 else 0.02))
         if int(value.rpartition(":")[2]) % POISON_EVERY == 0 or random.random() < 0.05:
             place.history.add("handle", "fail", **words)
             raise ValueError("on purpose")

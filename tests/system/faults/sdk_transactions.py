@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 from collections import defaultdict
 from dataclasses import replace
 from typing import Any
@@ -30,7 +31,10 @@ class OnPurpose(Exception):
 
 
 async def sdk_transactions(place: Place) -> None:
-    """One value in each of three partitions per transaction. Every third transaction is aborted on purpose."""
+    """One or two batches in each of three partitions per transaction. Every third one is aborted on purpose.
+
+    So batches of other producers come between them, and a read can begin inside a transaction.
+    """
     place.writes(acks=-1, idempotent=True, transactional=True)
     settings: dict[str, Any] = {
         "transactional_id": place.name,
@@ -42,15 +46,21 @@ async def sdk_transactions(place: Place) -> None:
         while not place.stop.is_set():
             turn += 1
             partitions = [(turn + index) % place.partitions for index in range(SPREAD)]
-            values = {partition: place.next_values(partition)[0] for partition in partitions}
+            rounds = random.randint(1, 2)
+            values = {partition: place.next_values(partition, rounds) for partition in partitions}
             commit = turn % ABORTED_EVERY > 0
-            offsets: list[int | None] = [None] * SPREAD
+            offsets: dict[str, int] = {}
             outcome = "fail"  # until it asks to commit
             try:
                 async with producer.transaction() as transaction:
-                    sent = [transaction.send(place.topic, payload(values[each]), partition=each) for each in partitions]
-                    offsets = [(await each).offset for each in sent]
-                    logs = {place.log(partition): [value] for partition, value in values.items()}
+                    for index in range(rounds):
+                        sent = {
+                            some[index]: transaction.send(place.topic, payload(some[index]), partition=partition)
+                            for partition, some in values.items()
+                        }
+                        offsets |= {value: (await each).offset for value, each in sent.items()}
+                        await asyncio.sleep(random.uniform(0, SPREAD / place.rate))
+                    logs = {place.log(partition): some for partition, some in values.items()}
                     place.history.add("transaction", "invoke", commit=commit, values=logs)
                     if not commit:
                         raise OnPurpose
@@ -61,9 +71,9 @@ async def sdk_transactions(place: Place) -> None:
             except KafkaError as error:
                 outcome = "fail" if isinstance(error, Aborted) else outcome
                 place.history.add("error", "info", error=str(error))
-            for partition, offset in zip(partitions, offsets, strict=True):
-                log = place.log(partition)
-                place.history.add("send", outcome, log=log, values=[values[partition]], offsets=[offset])
+            for partition, some in values.items():
+                found = list(map(offsets.get, some))
+                place.history.add("send", outcome, log=place.log(partition), values=some, offsets=found)
             await asyncio.sleep(SPREAD / place.rate)
 
 
