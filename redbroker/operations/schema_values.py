@@ -28,6 +28,8 @@ PAUSE_S = 30.0
 """After the registry has failed, no request is sent for this time."""
 UNKNOWN_MAX = 10
 """Unknown ids at which one `load` ends. Other binary data can begin with a zero, too."""
+NAME_CHARS_MAX = 32_000_000
+"""The names of fields and enums in one value. They are in the schema, so one byte can stand for thousands."""
 PARTS = ("key", "value")
 NAMES = {"AVRO": "Avro", "PROTOBUF": "Protobuf", "JSON": "JSON Schema"}
 
@@ -121,6 +123,13 @@ def _part_of(record: Record, part: str) -> bytes | None:
     return with_id(data if data is None else bytes(data), record.headers, part)
 
 
+def _chars(value: object) -> int:
+    """The length of all keys and texts in a plain value."""
+    if isinstance(value, dict):
+        return sum(map(_chars, value)) + sum(map(_chars, value.values()))
+    return sum(map(_chars, value)) if isinstance(value, list) else len(value) if isinstance(value, str) else 0
+
+
 def _reader_of(written: Written) -> Reader:
     from pydantic_core import from_json, to_json
 
@@ -137,6 +146,8 @@ def _reader_of(written: Written) -> Reader:
             value, text = from_json(check_json(data), allow_inf_nan=False), data
         else:
             value = plain_of(read(data)) if written.format == "PROTOBUF" else read(data)
+            if _chars(value) > NAME_CHARS_MAX + len(data):
+                raise ValueError("its names are too long")
             text = to_json(value, bytes_mode="base64", inf_nan_mode="strings")
         return Decoded(name, text, value.encode() if isinstance(value, str) else text)
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable
+from itertools import islice
 from typing import Any
 from uuid import UUID
 
@@ -16,21 +18,26 @@ __all__ = ["Readers"]
 UNKNOWN_S = 5.0
 """After this time, an id that the registry did not know is requested again."""
 UNKNOWN_MAX = 10_000
+WRONG_IDS, WRONG_S = 3, 600.0
+"""After so many unknown ids in this time, no further one is waited for. Other data can begin with a zero, too."""
 
 
 class Readers:
     """`load` waits for the registry, and `read` never does. `reader_of` is called in a thread, once per schema.
 
     subject   that of the records. Each context of a registry counts its own ids
+    lag_s     for this time, an unknown id counts as a failure of the registry: a server may not have it yet
     """
 
     def __init__(
         self, registry: Registry, reader_of: Callable[[Written], Reader], now_s: Callable[[], float] = time.monotonic,
-        subject: str | None = None,
+        subject: str | None = None, lag_s: float = 0,
     ) -> None:  # fmt: skip
         self._registry, self._reader_of, self._now_s, self._subject = registry, reader_of, now_s, subject
         self._known: dict[bytes, Reader] = {}  # by magic byte and id
         self._unknown: dict[bytes, tuple[str, float]] = {}  # why, and since when
+        self._lag_s = lag_s
+        self._awaited: dict[bytes, float] = {}  # unknown ids, and until when they are waited for
 
     def is_missing(self, data: Any) -> bool:
         """Whether a key or value needs `load` before `read`."""
@@ -44,14 +51,20 @@ class Readers:
         try:
             self._known[head] = await self._registry.call(lambda: self._reader(_id_of(head)))
         except RejectedError as error:
+            if self._may_lag(head):
+                raise self._registry.unavailable(f"it does not know the id {_id_of(head)} yet") from None
+            if self._lag_s and (known := list(self._known)[-WRONG_IDS:]):
+                await self._registry.call(lambda: self._expect_one_of(known))
             self.give_up(data, f"is not in the registry {self._registry.name}: {error}")
             return False
         self._unknown.pop(head, None)
+        self._awaited.pop(head, None)
         return True
 
     def give_up(self, data: bytes, why: str) -> None:
         """For some time, `read` raises for the schema of this key or value."""
         self._unknown.pop(head := head_of(data), None)
+        self._awaited.pop(head, None)
         if len(self._unknown) >= UNKNOWN_MAX:
             del self._unknown[next(iter(self._unknown))]
         self._unknown[head] = why, self._now_s()
@@ -64,6 +77,22 @@ class Readers:
             raise ValueError("it does not begin with the magic byte 0 and a schema id")
         why = self._unknown[head][0] if head in self._unknown else "is not loaded"
         raise ValueError(f"its schema {_id_of(head)} {why}")
+
+    def _expect_one_of(self, known: list[bytes]) -> None:
+        """A registry that lacks the ids that it has had says nothing about others."""
+        for head in known:
+            with contextlib.suppress(RejectedError):
+                self._registry.written(_id_of(head), self._subject)
+                return
+        raise self._registry.unavailable("it has lost schemas that it had. Fix: restore them")
+
+    def _may_lag(self, head: bytes) -> bool:
+        now_s = self._now_s()
+        if head not in self._awaited:
+            newest = islice(reversed(self._unknown.values()), WRONG_IDS)
+            if head in self._unknown or sum(now_s - since_s < WRONG_S for _, since_s in newest) == WRONG_IDS:
+                return False
+        return now_s < self._awaited.setdefault(head, now_s + self._lag_s)
 
     def _reader(self, id: int | str) -> Reader:
         try:

@@ -182,7 +182,10 @@ class Registry:
     def written(self, id: int | str, subject: str | None = None) -> Written:
         """Return the schema with an id or a GUID. `subject`: where the registry looks first. It blocks."""
         context = context_of(subject or "")
-        schema, subject = self.ask(partial(self._find, id, subject))
+        try:
+            schema, subject = self.ask(partial(self._find, id, subject))
+        except RefusedError as error:  # only a 404 says that the id is wrong
+            raise UnreadableError(f"the registry does not return it: {error}") from None
         if _changes_values(schema):
             raise UnreadableError("it has rules that change values, such as encryption. These are not supported")
         if schema.schema_type == "PROTOBUF":
@@ -221,6 +224,8 @@ class Registry:
 
 
 def _by_id(id: int | str, subject: str | None, form: str | None, client: Any) -> Any:
+    if isinstance(id, str) and not hasattr(client, "get_schema_by_guid"):
+        raise UnreadableError("this confluent-kafka cannot request a GUID. Fix: upgrade this package")
     schema = client.get_schema(id, subject, form) if isinstance(id, int) else client.get_schema_by_guid(id, form)
     if not isinstance(schema.schema_str, str):
         raise TypeError("the response contains no schema")

@@ -180,3 +180,14 @@ async def test_other_binary_data_causes_few_requests(registry: HttpRegistry) -> 
     assert not await values.load(records(*(number.to_bytes(5) for number in range(100, 1_000)), data, data))
     assert values.decoded(*records(data), "value") is not None
     assert sum("/ids/" in each for each in registry.requests) == 1 + schema_values.UNKNOWN_MAX
+
+
+async def test_a_value_whose_names_are_too_long_stays_bytes(
+    registry: HttpRegistry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schema_values, "NAME_CHARS_MAX", 1_000)
+    schema = record(all={"type": "array", "items": {"type": "enum", "name": "Long", "symbols": ["A" * 100]}})
+    found = records(*(avro_bytes(registry.client, {"all": ["A" * 100] * count}, schema) for count in (9, 11)))
+    values = SchemaValues(Settings(schema_registry_url=registry.url))
+    await values.load(found)
+    assert [values.decoded(each, "value") is None for each in found] == [False, True]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 
 from redbroker.schemas import readers
 from redbroker.schemas.readers import Readers
-from redbroker.schemas.registry import Registry, mock_client
+from redbroker.schemas.registry import Registry, UnavailableError, mock_client
 from tests.support.schemas import avro_bytes
 
 
@@ -25,3 +27,30 @@ async def test_an_unknown_id_can_become_known(monkeypatch: pytest.MonkeyPatch) -
     for each in others:
         await found.load(each)
     assert [found.is_missing(each) for each in (data, *others)] == [False, True, False, False]
+
+
+async def test_an_unknown_id_is_waited_for_once_and_not_after_several_wrong_ones() -> None:
+    now_s = 0.0
+    found = Readers(Registry("mock://", 30, mock_client()), lambda written: bytes, lambda: now_s, lag_s=10)
+    for id in range(1, 1 + readers.WRONG_IDS):
+        for _ in range(2):
+            with pytest.raises(UnavailableError, match=f"does not know the id {id} yet"):
+                await found.load(id.to_bytes(5))
+            now_s += 6
+        assert [await found.load(id.to_bytes(5)) for _ in range(2)] == [False, False]
+    assert not await found.load((8).to_bytes(5))
+    now_s += readers.WRONG_S
+    with pytest.raises(UnavailableError):
+        await found.load((9).to_bytes(5))
+
+
+async def test_no_id_is_wrong_while_the_registry_lacks_those_that_it_had() -> None:
+    registry = Registry("mock://", 30, client := mock_client())
+    found = Readers(registry, lambda written: bytes, itertools.count(step=60).__next__, lag_s=10)
+    assert await found.load(avro_bytes(client, {"id": 1, "cents": 5}))
+    registry.mock = mock_client()
+    for why in ("does not know the id 7 yet", *["has lost schemas that it had"] * 2):
+        with pytest.raises(UnavailableError, match=why):
+            await found.load((7).to_bytes(5))
+    registry.mock = client
+    assert not await found.load((7).to_bytes(5))

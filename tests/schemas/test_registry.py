@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+from uuid import UUID
 
 import pytest
 from confluent_kafka.schema_registry import Schema, SchemaReference
@@ -50,3 +51,8 @@ def test_each_url_has_its_login_and_a_schema_is_missing_only_if_all_say_so() -> 
         assert "New" in ours.written(2).text
         with pytest.raises(UnavailableError, match="HTTP 401"):
             ours.written(3)
+
+
+def test_a_client_that_cannot_request_a_guid_names_the_fix() -> None:
+    with pytest.raises(UnavailableError, match=r"confluent-kafka cannot request a GUID\. Fix: upgrade"):
+        Registry("mock://", 30, object()).written(str(UUID(int=1)))
