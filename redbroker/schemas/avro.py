@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -57,16 +58,21 @@ class Avro(Schema):
         return data.getvalue()
 
     def _reader(self, written: Written, with_names: bool = False) -> Reader:
+        return self._readers(written, with_names)[0]
+
+    def _readers(self, written: Written, with_names: bool) -> list[Reader]:
         theirs = parse(written.text, written.references.values())
         ours = theirs if self._text is None else self._type
-        convert, check = (
-            Resolution(with_names and (self._has_choices or self._text is None)).of(theirs, ours),
-            check_of(theirs),
-        )
+        names = with_names and (self._has_choices or self._text is None)
+        converts = [(usual := Resolution(names)).of(theirs, ours)]
+        converts += [Resolution(names, without=each).of(theirs, ours) for each in sorted(usual.one_sided)]
         if _is_raw(theirs):
-            return convert
-        read, schema = self._avro.schemaless_reader, self._avro.parse_schema(bare(theirs))
+            return converts
         name = theirs.name if with_names and self._text is None and theirs.kind == "record" else None
+        return [self._with_bytes(theirs, each, name) for each in converts]
+
+    def _with_bytes(self, theirs: Type, convert: Callable[[Any], Any], name: str | None) -> Reader:
+        read, schema, check = self._avro.schemaless_reader, self._avro.parse_schema(bare(theirs)), check_of(theirs)
 
         def reader(data: bytes) -> Any:
             try:

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 
 from redbroker.schemas.avro_types import Type
-from redbroker.value_limits import DEPTH_MAX, ITEMS_MAX, TOO_MANY
+from redbroker.value_limits import DEPTH_MAX, ITEMS_MAX, TOO_MANY, items_max
 from redbroker.wire.record_set import read_varint
 
 __all__ = ["check_of"]
@@ -26,8 +26,10 @@ def check_of(root: Type) -> Callable[[bytes], None]:
     per_byte = 1 + _free_items(root, {})
 
     def check(data: bytes) -> None:
-        most = min(ITEMS_MAX, ITEMS_FREE + ITEMS_PER_BYTE * len(data))
-        if per_byte * (len(data) + 1) > most:
+        possible, most = per_byte * (len(data) + 1), ITEMS_FREE + ITEMS_PER_BYTE * len(data)
+        if min(possible, most) > ITEMS_MAX:
+            most = min(most, items_max(data))
+        if possible > most:
             _Scan(data, most).skip(root, 0)
 
     return check
@@ -100,7 +102,7 @@ class _Scan:
         self._items += items
         if self._items > self._most:
             raise ValueError(
-                TOO_MANY if self._most == ITEMS_MAX else f"it has too many items for {len(self._data)} bytes"
+                TOO_MANY if self._most >= ITEMS_MAX else f"it has too many items for {len(self._data)} bytes"
             )
 
     def _size(self) -> int:

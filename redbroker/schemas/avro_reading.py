@@ -30,10 +30,15 @@ JSON_TYPES: dict[str, Any] = {
 
 
 class Resolution:
-    """`with_names`: records and enums keep their name where a union has several."""
+    """`with_names`: records and enums keep their name where a union has several.
 
-    def __init__(self, with_names: bool) -> None:
-        self._with_names = with_names
+    without    "theirs" or "ours": ignore a logical type that only this schema has
+    one_sided  which of the schemas have such a type
+    """
+
+    def __init__(self, with_names: bool, without: str = "") -> None:
+        self._with_names, self._without = with_names, without
+        self.one_sided: set[str] = set()
         self._records: dict[tuple[Type, Type], Convert] = {}
 
     def of(self, theirs: Type, ours: Type, others: frozenset[str] = frozenset()) -> Convert:
@@ -48,8 +53,11 @@ class Resolution:
         if not _fit(theirs, found):
             return partial(_incompatible, f"{theirs.name} cannot be read as {ours.name}")
         convert, others = self._of_values(theirs, found), (others | _names(ours)) - {theirs.name, found.name}
-        if found.logical and (read := _logical(theirs) or _logical(found)):  # the writer's has the unit or the scale
-            convert = read if _logical(theirs) and theirs.kind != "record" else _after(convert, read)
+        if read := _logical(theirs) or _logical(found):  # the writer's has the unit or the scale
+            side = "ours" if not _logical(theirs) else None if found.logical else "theirs"
+            self.one_sided.update([side] if side else ())
+            if side != self._without:
+                convert = _after(convert, read) if side == "ours" else read
         if self._with_names and others and found.full_name:
             return _after(convert, partial(named, name=found.name, others=others))
         return convert

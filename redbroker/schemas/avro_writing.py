@@ -69,7 +69,7 @@ class Writing:
             numbers = {each: at for at, each in enumerate(one.given["symbols"])}
             return lambda value: isinstance(value, str) and value in numbers, numbers.get
         if one.kind == "fixed":
-            return lambda value: isinstance(value, bytes) and len(value) == one.given["size"], None
+            return lambda value: ACCEPTS["bytes"](value) and len(value) == one.given["size"], bytes
         if not one.parts:
             return ACCEPTS[one.kind], None
         item = self.of(one.parts[0], place)

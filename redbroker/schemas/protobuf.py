@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import base64
+import copy
 import functools
 import re
 from typing import Any
 
-from redbroker.schemas.protobuf_limits import check_of
+from redbroker.schemas.protobuf_limits import UNSET_IN_CLASS, check_of
 from redbroker.schemas.protobuf_values import message_of
 from redbroker.schemas.registry import Written, context_of, library
 from redbroker.schemas.schema import Reader, Schema
@@ -26,17 +27,30 @@ BLOCKS = re.compile(r"""//.*|/\*(?s:.*?)\*/|"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|
 class Protobuf(Schema):
     """A Protobuf schema, for `app.topic(…, value=OrderMessage, value_schema=Protobuf(OrderMessage))`.
 
-    `message` is a class that protoc has generated. Everything else is as for `Avro`. See docs/schemas.md.
+    message        a class that protoc has generated
+    plain_structs  `Struct`, `ListValue` and `Value` are values of JSON, instead of dicts of their fields
+
+    Everything else is as for `Avro`. See docs/schemas.md.
     """
 
     _format = "PROTOBUF"
+    _unset = 1.0
+    """What a field that is not set counts for the limit of a value."""
 
-    def __init__(self, message: Any = None, *, subject: str | None = None, register: bool = True) -> None:
+    def __init__(
+        self, message: Any = None, *, subject: str | None = None, register: bool = True, plain_structs: bool = False
+    ) -> None:
         library("confluent_kafka.schema_registry.protobuf")  # it also loads the files that are built in
         if message is not None and not is_message(message):
             raise TypeError(f"{message!r} is no Protobuf message. Fix: pass a class that protoc has generated.")
-        self._message = message
+        self._message, self._plain_structs = message, bool(plain_structs)
         super().__init__(None if message is None else _text_of(self._message.DESCRIPTOR.file), subject, register)
+
+    def _for_class(self) -> Protobuf:
+        """The same for a topic whose values stay messages."""
+        found = copy.copy(self)
+        found._unset = UNSET_IN_CLASS
+        return found
 
     def _head(self, client: Any, subject: str) -> bytes:
         descriptor = self._message.DESCRIPTOR
@@ -56,12 +70,12 @@ class Protobuf(Schema):
         return self._package.Schema(_text_of(file), self._format, references)
 
     def _write(self, value: Any) -> bytes:
-        message = message_of(self._message.DESCRIPTOR, value)
+        message = message_of(self._message.DESCRIPTOR, value, self._plain_structs)
         data: bytes = message.SerializeToString(deterministic=True)  # equal keys need equal bytes
         return data
 
     def _read_back(self, with_names: bool) -> Reader:
-        return _parser(self._message)
+        return _parser(self._message, self._unset)
 
     def _reader(self, written: Written, with_names: bool = False) -> Reader:
         """The reader returns messages."""
@@ -89,7 +103,7 @@ class Protobuf(Schema):
                 return _parser(library("google.protobuf.message_factory").GetMessageClass(found))
             if names[-1] != self._message.DESCRIPTOR.name:
                 raise ValueError(f"it is the message {names[-1]}, not {self._message.DESCRIPTOR.name}")
-            return _parser(self._message)
+            return _parser(self._message, self._unset)
 
         def reader(data: bytes) -> Any:
             place, start = _read_place(data)
@@ -103,8 +117,8 @@ def is_message(kind: Any) -> bool:
     return isinstance(kind, type) and hasattr(kind, "DESCRIPTOR") and hasattr(kind, "SerializeToString")
 
 
-def _parser(kind: Any) -> Reader:
-    check = check_of(kind.DESCRIPTOR)
+def _parser(kind: Any, unset: float = 1) -> Reader:
+    check = check_of(kind.DESCRIPTOR, unset)
     return lambda data: kind.FromString(check(data))
 
 

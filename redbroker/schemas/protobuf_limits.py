@@ -6,13 +6,16 @@ from collections.abc import Callable
 from typing import Any
 
 from redbroker.errors import KafkaError
-from redbroker.value_limits import ITEMS_MAX, TOO_MANY
+from redbroker.value_limits import ITEMS_MAX, TOO_MANY, items_max
 from redbroker.wire.record_set import read_varint
 
-__all__ = ["check_of"]
+__all__ = ["UNSET_IN_CLASS", "check_of"]
+
+UNSET_IN_CLASS = 1 / 16
+"""What a field that is not set counts in a message. In a dict, it counts as any other."""
 
 
-def check_of(descriptor: Any) -> Callable[[bytes], bytes]:
+def check_of(descriptor: Any, unset: float = 1) -> Callable[[bytes], bytes]:
     """A function that returns the bytes of a message, or raises ValueError. It reads only large values."""
     kinds = [descriptor]
     for each in kinds:
@@ -20,9 +23,10 @@ def check_of(descriptor: Any) -> Callable[[bytes], bytes]:
     widest = max(len(each.fields) for each in kinds)
 
     def check(data: bytes) -> bytes:
-        if len(data) * (widest + 2) > 2 * ITEMS_MAX:
+        possible = len(data) * (widest * unset + 2) / 2
+        if possible > ITEMS_MAX and possible > (most := items_max(data)):
             try:
-                _count(descriptor, data)
+                _count(descriptor, data, unset, most)
             except (IndexError, KafkaError):
                 raise ValueError("its bytes do not match its Protobuf schema") from None
         return data
@@ -30,8 +34,8 @@ def check_of(descriptor: Any) -> Callable[[bytes], bytes]:
     return check
 
 
-def _count(descriptor: Any, data: bytes) -> None:
-    items, waiting = 0, [(descriptor, 0, len(data))]
+def _count(descriptor: Any, data: bytes, unset: float, most: int) -> None:
+    items, waiting = 0.0, [(descriptor, 0, len(data))]
     while waiting:
         kind, at, end = waiting.pop()
         if at >= end:
@@ -42,12 +46,12 @@ def _count(descriptor: Any, data: bytes) -> None:
         size = {1: 8, 2: size, 5: 4}.get(wire_type, 0)
         items += 1
         if field and field.message_type:
-            items += len(field.message_type.fields)
+            items += unset * len(field.message_type.fields)
             inner = (field.message_type, at, at + size if wire_type == 2 else end)
         elif field and wire_type == 2 and field.type not in (field.TYPE_STRING, field.TYPE_BYTES):  # packed numbers
             width = {1: 8, 6: 8, 16: 8, 2: 4, 7: 4, 15: 4}.get(field.type)  # double, float and the fixed types
             items += size // width if width else len(data[at : at + size].translate(None, bytes(range(128, 256))))
-        if items > ITEMS_MAX:
+        if items > most:
             raise ValueError(TOO_MANY)
         if inner and wire_type == 3:  # a group has no size, and ends with a tag
             waiting += [(kind, end, end), inner]

@@ -18,31 +18,31 @@ TIME, SPAN = "google.protobuf.Timestamp", "google.protobuf.Duration"
 STRUCT, LIST, VALUE = "google.protobuf.Struct", "google.protobuf.ListValue", "google.protobuf.Value"
 
 
-def plain_of(message: Any) -> Any:
-    """A message as a dict. Optional fields that are not set are None, enums are names, and timestamps datetimes."""
-    name = message.DESCRIPTOR.full_name
+def plain_of(message: Any, structs: bool = False) -> Any:
+    """A message as a dict. Optional fields that are not set are None, enums are names, and timestamps datetimes.
+
+    structs   `Struct`, `ListValue` and `Value` are values of JSON, instead of dicts of their fields
+    """
+    name, convert = message.DESCRIPTOR.full_name, _PLAIN[structs]
     if name in (TIME, SPAN):
         if message.nanos % 1000:
             _warn_once(name)
         return message.ToDatetime(UTC) if name == TIME else message.ToTimedelta()
-    if name == VALUE:
-        kind = message.WhichOneof("kind")
-        return (
-            None
-            if kind in (None, "null_value")
-            else _plain(message.DESCRIPTOR.fields_by_name[kind], getattr(message, kind))
-        )
+    if structs and name == VALUE:
+        if (kind := message.WhichOneof("kind")) in (None, "null_value"):
+            return None
+        return convert(message.DESCRIPTOR.fields_by_name[kind], getattr(message, kind))
     plain: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
         if field.has_presence:
-            plain[field.name] = _plain(field, value) if message.HasField(field.name) else None
+            plain[field.name] = convert(field, value) if message.HasField(field.name) else None
         else:
-            plain[field.name] = _each(field, value, _plain)
-    return plain.popitem()[1] if name in (STRUCT, LIST) else plain
+            plain[field.name] = _each(field, value, convert)
+    return plain.popitem()[1] if structs and name in (STRUCT, LIST) else plain
 
 
-def message_of(descriptor: Any, plain: Any) -> Any:
+def message_of(descriptor: Any, plain: Any, structs: bool = False) -> Any:
     """The opposite of `plain_of`."""
     name, kind = descriptor.full_name, library("google.protobuf.message_factory").GetMessageClass(descriptor)
     if isinstance(plain, kind):
@@ -51,22 +51,23 @@ def message_of(descriptor: Any, plain: Any) -> Any:
         message = kind()
         (message.FromDatetime if name == TIME else message.FromTimedelta)(plain)
         return message
-    if name == VALUE:
+    if structs and name == VALUE:
         kinds = {type(None): "null", bool: "bool", str: "string", dict: "struct", list: "list", object: "number"}
-        plain = {
-            next(f"{word}_value" for each, word in kinds.items() if isinstance(plain, each)): 0
-            if plain is None
-            else plain
-        }
-    elif name in (STRUCT, LIST):
+        word = next(word for each, word in kinds.items() if isinstance(plain, each))
+        plain = {f"{word}_value": 0 if plain is None else plain}
+    elif structs and name in (STRUCT, LIST):
         plain = {descriptor.fields[0].name: plain}
+    elif name in (STRUCT, LIST, VALUE) and not (
+        isinstance(plain, Mapping) and plain.keys() <= set(descriptor.fields_by_name)
+    ):
+        raise TypeError(f"a {descriptor.name} is read as a dict of its fields. Fix: Protobuf(…, plain_structs=True)")
     elif not isinstance(plain, Mapping):
         raise TypeError(f"{descriptor.name} is expected, not {type(plain).__name__}")
-    arguments, fields = dict(plain), descriptor.fields_by_name
+    arguments, fields, convert = dict(plain), descriptor.fields_by_name, functools.partial(_message, structs)
     for key, value in plain.items():
         if value is not None and key in fields and fields[key].message_type is not None:
             arguments[key] = (
-                _message(fields[key], value) if fields[key].has_presence else _each(fields[key], value, _message)
+                convert(fields[key], value) if fields[key].has_presence else _each(fields[key], value, convert)
             )
     return kind(**arguments)
 
@@ -80,14 +81,17 @@ def _each(field: Any, value: Any, convert: Callable[[Any, Any], Any]) -> Any:
     return [convert(field, each) for each in value]
 
 
-def _plain(field: Any, value: Any) -> Any:
+def _plain(structs: bool, field: Any, value: Any) -> Any:
     if field.enum_type is not None and value in field.enum_type.values_by_number:
         return field.enum_type.values_by_number[value].name
-    return value if field.message_type is None else plain_of(value)
+    return value if field.message_type is None else plain_of(value, structs)
 
 
-def _message(field: Any, value: Any) -> Any:
-    return value if field.message_type is None else message_of(field.message_type, value)
+_PLAIN = {each: functools.partial(_plain, each) for each in (False, True)}
+
+
+def _message(structs: bool, field: Any, value: Any) -> Any:
+    return value if field.message_type is None else message_of(field.message_type, value, structs)
 
 
 @functools.cache

@@ -50,6 +50,10 @@ class Schema(ABC):
         with_names   where records can be of several types, each has its name: see `named.py`
         """
 
+    def _readers(self, written: Written, with_names: bool) -> list[Reader]:
+        """`_reader`, and those for other forms of the same value, which a class may need."""
+        return [self._reader(written, with_names)]
+
     def _read_back(self, with_names: bool) -> Reader:
         """Return the function that decodes what `_write` returns."""
         return self._reader(Written(self._format, self._text or "", {}), with_names)

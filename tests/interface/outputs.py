@@ -117,6 +117,7 @@ def _recorded() -> Iterator[tuple[str, str]]:
             patch.setattr("redbroker.broker.metrics.exporter.free_disk_bytes", AsyncMock(return_value=1))  # if embedded
             patch.setattr("redbroker.cli.bench.SERIAL", 10)
             patch.setattr("redbroker.operations.mirror.mirror.STILL_S", 0)
+            patch.setattr(stage.app.schemas, "problems", lambda: {"Orders": "why"})
             yield from _values("RedBroker.health ", stage.app.health())
             yield from _metrics(generate_latest(stage.metrics).decode())
             places = {"file": file, "worker": f"127.0.0.1:{stage.worker.port}", "url": stage.url, "shard": stage.shard}

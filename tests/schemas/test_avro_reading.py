@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time
 from decimal import Decimal
 from typing import Any
 
@@ -11,7 +11,7 @@ import pytest
 
 from redbroker import Avro
 from redbroker.schemas.registry import Written
-from tests.support.schemas import logical, record
+from tests.support.schemas import logical, orders_with, record, with_schema
 
 MILLIS, SECOND = logical("long", "timestamp-millis"), datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
 
@@ -40,13 +40,24 @@ def test_flaws_of_the_writers_schema_do_not_matter(theirs: Any, data: bytes, val
 
 
 @pytest.mark.parametrize(
-    ("theirs", "ours", "value"),
-    [("long", MILLIS, SECOND), (MILLIS, "long", 1000), (MILLIS, logical("long", "timestamp-micros"), SECOND)],
+    ("theirs", "ours", "kind", "value"),
+    [
+        ("long", MILLIS, Any, SECOND),
+        ("long", MILLIS, datetime, SECOND),
+        ("long", MILLIS, int, 1000),
+        (MILLIS, "long", Any, SECOND),
+        (MILLIS, "long", datetime, SECOND),
+        (MILLIS, "long", int, 1000),
+        (logical("int", "time-millis"), "int", time, time(0, 0, 1)),
+        (MILLIS, logical("long", "timestamp-micros"), Any, SECOND),
+    ],
 )
-def test_the_reader_decides_whether_a_number_is_a_time_and_the_writer_its_unit(
-    theirs: Any, ours: Any, value: Any
+async def test_a_logical_type_of_one_schema_applies_unless_the_class_needs_the_number(
+    theirs: Any, ours: Any, kind: Any, value: Any
 ) -> None:
-    assert read(record(at=theirs), record(at=ours), b"\xd0\x0f") == {"at": value}
+    async with orders_with(dict[str, kind], Avro(record(at=ours))) as (orders, t):
+        await orders.app.send_bytes("orders", with_schema(t.schema_registry, record(at=theirs), b"\xd0\x0f"))
+        assert await t.sent("orders") == [{"at": value}]
 
 
 def test_references_may_be_branches_and_may_each_define_the_same_type() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
@@ -64,6 +65,15 @@ async def test_the_branch_is_that_of_the_value(kind: Any, schema: Any, value: An
         assert repr(await t.sent("orders")) == repr([value])
         encode, decode = orders.state_serdes[1]
         assert repr(decode(encode(value))) == repr(value)
+        json.loads(encode(value).removeprefix(b"~"))  # as earlier versions do
+
+
+@pytest.mark.parametrize("value", [Decimal("-1.28"), Decimal("1.5"), Decimal(0)])
+async def test_a_decimal_can_have_a_fixed_size(value: Decimal) -> None:
+    schema = record(sum=logical("fixed", "decimal", name="Sum", size=4, precision=5, scale=2))
+    async with orders_with(dict, Avro(schema)) as (orders, t):
+        await orders.send({"sum": value})
+        assert await t.sent("orders") == [{"sum": value}]
 
 
 async def test_the_items_of_a_set_get_their_classes() -> None:

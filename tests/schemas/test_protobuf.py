@@ -10,6 +10,7 @@ import pytest
 from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
 
 from redbroker import DeserializationError, Protobuf, RedBroker, SerializationError
+from redbroker.client.differences import difference
 from redbroker.schemas.registry import Written
 from tests.clients.schemas import protobuf_cases
 from tests.support.schemas import (
@@ -153,7 +154,7 @@ def test_the_text_of_a_file_shows_which_message_a_record_is() -> None:
 async def test_a_value_that_would_change_is_not_sent(value: Any, why: str) -> None:
     kinds = "int32", "string", ".google.protobuf.Timestamp", ".google.protobuf.Struct", "float"
     text = protobuf_cases.file_of([(at, "oneof" if at < 3 else "single", each) for at, each in enumerate(kinds, 1)])
-    async with orders_with(dict, Protobuf(protobuf_cases.class_of(text))) as (orders, _):
+    async with orders_with(dict, Protobuf(protobuf_cases.class_of(text), plain_structs=True)) as (orders, _):
         with pytest.raises(SerializationError, match=why):
             await orders.send(value)
 
@@ -167,3 +168,24 @@ async def test_a_message_that_is_too_deep_for_consumers_is_not_sent() -> None:
     async with orders_with(kind, Protobuf(kind)) as (orders, _):
         with pytest.raises(SerializationError, match="consumers would not decode it"):
             await orders.send(message)
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields", "plain"),
+    [
+        ("Value", {"string_value": "a"}, "a"),
+        ("ListValue", {"values": [{"bool_value": True}]}, [True]),
+        ("Struct", {"fields": {"a": {"number_value": 1.5}}}, {"a": 1.5}),
+    ],
+)
+async def test_structs_are_dicts_of_their_fields_unless_they_are_plain(kind: str, fields: Any, plain: Any) -> None:
+    message = protobuf_cases.class_of(protobuf_cases.file_of([(1, "single", f".google.protobuf.{kind}")]))
+    async with orders_with(dict, Protobuf(message)) as (orders, t):
+        await orders.send({"f1": fields})
+        assert difference([{"f1": fields}], await t.sent("orders"), defaults=True) is None
+        _, data = orders.encode(None, {"f1": fields})
+        with pytest.raises(SerializationError, match="plain_structs=True"):
+            await orders.send({"f1": plain})
+    async with orders_with(dict, Protobuf(message, plain_structs=True)) as (orders, t):
+        await orders.send({"f1": plain})
+        assert (await t.sent("orders"), orders.encode(None, {"f1": plain})[1]) == ([{"f1": plain}], data)

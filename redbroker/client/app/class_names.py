@@ -54,9 +54,9 @@ class ClassNames:
         return plain
 
 
-def with_names(value: Any, plain: Any, add: Callable[[Any, str], Any] = named) -> Any:
+def with_names(value: Any, plain: Any) -> Any:
     """The plain form of a value, in which each part has the name of its class."""
-    return _mapped(value, plain, lambda each, part: add(part, type(each).__name__))
+    return _mapped(value, plain, lambda each, part: named(part, type(each).__name__))
 
 
 def _mapped(value: Any, plain: Any, change: Callable[[Any, Any], Any]) -> Any:

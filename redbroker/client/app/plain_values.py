@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -16,14 +16,15 @@ from pydantic import TypeAdapter
 from redbroker.client.app.class_names import ClassNames, with_names
 from redbroker.client.differences import difference
 from redbroker.client.serializers import has_structs, serializer_for
-from redbroker.schemas.named import named
+from redbroker.schemas.named import Named, named
 from redbroker.streams.serdes import Serde
 
 __all__ = ["Converter", "converter_for", "in_state_as_json"]
 
 SIMPLE = frozenset((str, int, float, bool, bytes, type(None)))
-MARK, NAME = "\ud800", "\ud801"
-"""Keys that no record has: UTF-8 cannot encode them."""
+MARK = "\ud800"
+"""A key that no record has: UTF-8 cannot encode it."""
+BLANKS, BITS = bytes.maketrans(b"01", b" \t"), bytes.maketrans(b" \t", b"01")
 NOT_IN_JSON: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     bytes: (lambda data: base64.b64encode(data).decode(), base64.b64decode),
     datetime: (datetime.isoformat, datetime.fromisoformat),
@@ -81,8 +82,8 @@ def _plain(value: Any) -> Any:
 def in_state_as_json(kind: Any, converter: Converter) -> Serde:
     """How streams store values of a topic with a schema. So their state does not depend on the registry.
 
-    A value is stored as that of a topic without a schema. If JSON would change it, it begins with ~, or with ~~ if it
-    has the names of its classes.
+    A value is stored as that of a topic without a schema. If JSON would change it, it begins with ~. If only names
+    show its classes, they follow the JSON as bits: spaces and tabs. Versions that do not know these ignore them.
     """
     usual = serializer_for(kind)
     if kind in (str, bytes):
@@ -94,15 +95,20 @@ def in_state_as_json(kind: Any, converter: Converter) -> Serde:
         except ValueError:
             plain = converter.plain(value)
             read = converter.typed(plain)
-            if converter.by_name and difference(value, read):  # only its name shows the class in a union
-                return b"~~" + json.dumps(with_names(value, plain, _with_name), default=_marked).encode()
-            return b"~" + json.dumps(plain, default=_marked).encode()
+            data = b"~" + json.dumps(plain, default=_marked).encode()
+            if converter.by_name is None or not difference(value, read):
+                return data
+            if not difference(read, converter.by_name(plain := with_names(value, plain))):  # names change nothing
+                return data
+            return data + f"{int.from_bytes(json.dumps(list(_names(plain))).encode()):b}".encode().translate(BLANKS)
 
     def decode(data: bytes | None) -> Any:
         if data is None or data[:1] != b"~":
             return usual.decode(data)
-        typed = converter.by_name if converter.by_name and data[:2] == b"~~" else converter.typed
-        return typed(json.loads(data.lstrip(b"~"), object_hook=_unmarked))
+        plain, bits = json.loads(data[1:], object_hook=_unmarked), data[len(data.rstrip()) :].translate(BITS)
+        if not bits or converter.by_name is None:
+            return converter.typed(plain)
+        return converter.by_name(_named(plain, iter(json.loads(int(bits, 2).to_bytes(len(bits) // 8 + 1)))))
 
     return Serde(encode, decode)
 
@@ -113,11 +119,23 @@ def _marked(value: Any) -> dict[str, Any]:
     return {MARK: [type(value).__name__, NOT_IN_JSON[type(value)][0](value)]}
 
 
-def _with_name(plain: Any, name: str) -> Any:
-    return (plain if isinstance(plain, dict) else {MARK: plain}) | {NAME: name}
+def _names(plain: Any) -> Iterator[str]:
+    """The name of each dict and text in a value; empty for one without a name."""
+    if isinstance(plain, dict | str):
+        yield plain.name if isinstance(plain, Named) else ""
+    for each in plain.values() if isinstance(plain, dict) else plain if isinstance(plain, list) else ():
+        yield from _names(each)
+
+
+def _named(plain: Any, names: Iterator[str]) -> Any:
+    """The opposite of `_names`."""
+    name = next(names) if isinstance(plain, dict | str) else ""
+    if isinstance(plain, dict):
+        plain = {key: _named(each, names) for key, each in plain.items()}
+    elif isinstance(plain, list):
+        plain = [_named(each, names) for each in plain]
+    return named(plain, name) if name else plain
 
 
 def _unmarked(found: dict[str, Any]) -> Any:
-    if name := found.pop(NAME, None):
-        return named(found.get(MARK, found), name)
     return READ[found[MARK][0]](found[MARK][1]) if MARK in found else found

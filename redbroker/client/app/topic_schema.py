@@ -43,6 +43,8 @@ log = logging.getLogger(__name__)
 PAUSE_S, PAUSE_S_MAX = 0.1, 5.0
 LOG_S = 30.0
 """Time between two warnings while the registry is unavailable."""
+LAG_S = 10.0
+"""A server of a registry may not know a new id for this time."""
 REJECTED_S = 5.0
 """After this time, a schema that the registry has rejected is offered again."""
 PAUSED: dict[asyncio.Timeout, tuple[float, int]] = {}
@@ -68,6 +70,8 @@ class TopicSchema:
             raise TypeError(f"{part}_schema is a {type(schema).__name__}. Fix: Avro(…), Protobuf(…) or JsonSchema(…).")
         if kind is bytes and schema._text not in ('{"type":"bytes"}', '{"type": "bytes"}'):
             raise TypeError(f"{part}_schema needs a type. Fix: add {part}=dict, or a class such as {part}=Order.")
+        if isinstance(schema, Protobuf) and is_message(kind):
+            schema = schema._for_class()
         self._topic, self.part, self._schema = topic, part, schema
         self._subject = schema._subject or f"{topic}-{part}"
         self._write, self._typed, self._with_names, self.stored = _conversions(part, kind, schema)
@@ -79,11 +83,9 @@ class TopicSchema:
 
     def connect(self, registry: Registry) -> None:
         """The app starts. Forget all ids: the last start may have been a test."""
-        self._registry, self._readers, self._head = (
-            registry,
-            Readers(registry, self._reader_of, subject=self._subject),
-            None,
-        )
+        self._registry, self._head = registry, None
+        lag_s = LAG_S if registry.mock is None else 0
+        self._readers = Readers(registry, self._reader_of, subject=self._subject, lag_s=lag_s)
         self._loading, self._registering = asyncio.Lock(), asyncio.Lock()  # one request at a time
         self._failed: dict[bytes, tuple[str, float]] = {}  # why a schema could not be loaded, and when
         self._rejected, self._rejected_s = "", -math.inf
@@ -185,7 +187,20 @@ class TopicSchema:
 
         if written.format not in FORMATS:
             raise ValueError(f"it is {written.format}, which is not supported")
-        return self._schema._reader(written, self._with_names) if written.format == self._schema._format else refuse
+        if written.format != self._schema._format:
+            return refuse
+        return partial(self._read_as, self._schema._readers(written, self._with_names))
+
+    def _read_as(self, readers: list[Reader], data: bytes) -> Any:
+        """The first form of a value that the type accepts."""
+        plain = readers[0](data)
+        try:
+            return self._typed(plain)
+        except ValueError:
+            for read in readers[1:]:
+                with contextlib.suppress(ValueError):
+                    return self._typed(read(data))
+            raise
 
     def _encode(self, value: Any) -> bytes | None:
         if value is None:
@@ -201,7 +216,7 @@ class TopicSchema:
             return None
         if self._readers is None:
             raise ValueError("its schema is not loaded. Fix: start the app, and await topic.load_schemas(records)")
-        return self._typed(self._readers.read(data))
+        return self._readers.read(data)
 
 
 def _conversions(
@@ -229,9 +244,8 @@ def _conversions(
 
     def typed(read: Any) -> Any:
         if isinstance(schema, Protobuf):
-            if has_names and schema._text is None:
-                return by_name(named(plain_of(read), read.DESCRIPTOR.name))
-            return to_type(plain_of(read))
+            found = plain_of(read, schema._plain_structs)
+            return by_name(named(found, read.DESCRIPTOR.name)) if has_names and schema._text is None else to_type(found)
         return (by_name if schema._has_choices or schema._text is None else to_type)(read)
 
     def differs(value: Any, read: Any) -> str | None:

@@ -95,3 +95,24 @@ async def test_streams_keep_the_order_of_times_that_are_in_values(valkey: Server
         registry.fault = None
         await until(lambda: len(seen) == 6)
     assert seen == [2, 3, 4, 5, 6, 7]
+
+
+@pytest.mark.parametrize(("way", "code"), [("handler", 40403), ("batch", 40403), ("stream", 40403), ("handler", 42201)])
+async def test_a_registry_that_lags_or_refuses_causes_no_dead_letter(
+    valkey: Server, registry: HttpRegistry, monkeypatch: pytest.MonkeyPatch, way: str, code: int
+) -> None:
+    monkeypatch.setattr(topic_schema, "LAG_S", 600 if code == 40403 else 0)
+    app, seen = RedBroker(valkey.url, schema_registry_url=registry.url, application_id="shop"), []
+    orders = app.topic("orders", key=str, value=Order, value_schema=Avro(ORDER), partitions=1)
+    if way == "stream":
+        app.stream("orders").peek(lambda order: seen.append(order))
+    elif way == "batch":
+        orders.subscribe(group="billing", dlq="dead", batch=1)(seen.extend)
+    else:
+        orders.subscribe(group="billing", dlq="dead")(seen.append)
+    registry.fault = code // 100, {"error_code": code, "message": "Not here"}
+    async with app:
+        await app.send_bytes("orders", avro_bytes(registry.client, {"id": 2, "cents": 5}), key=b"k")
+        await until(lambda: app.health()["schema_waits"])
+        registry.fault = None
+        await until(lambda: seen == [Order(2, 5)])

@@ -44,6 +44,7 @@ INCOMPATIBLE = 409, {"error_code": 409, "message": "Schema being registered is i
 @pytest.fixture
 def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[HttpRegistry]:
     monkeypatch.setattr(topic_schema, "PAUSE_S_MAX", 0.05)
+    monkeypatch.setattr(topic_schema, "LAG_S", 0)
     with http_registry() as registry:
         yield registry
 

@@ -49,7 +49,7 @@ async def written(case: Case, registry: Registry, topic: str) -> tuple[bytes, by
         schema, size = Avro(case["schema"]), 5
         value = avro_cases.in_python(case["schema"], case["value"], {}, with_types=True)
     else:
-        schema, size = Protobuf(protobuf_cases.class_of(case["schema"])), 6
+        schema, size = Protobuf(protobuf_cases.class_of(case["schema"]), plain_structs=True), 6
         value = protobuf_cases.in_python(case["fields"], case["value"])
     values = TopicSchema(topic, "value", dict, schema)
     values.connect(registry)
@@ -80,7 +80,7 @@ async def check(case: Case, registry: Registry, topic: str) -> None:
     else:
         value, later = protobuf_cases.in_python(case["fields"], case["value"]), protobuf_cases.class_of(case["later"])
         own = None if registry.mock else protobuf_cases.class_of(case["schema"])  # others may return only the text
-        assert typed(await read(dict, Protobuf(own))) == typed(value)
+        assert typed(await read(dict, Protobuf(own, plain_structs=True))) == typed(value)
         message = await read(later, Protobuf(later))
         message.DiscardUnknownFields()
         assert message == json_format.ParseDict(case["read"], later())
