@@ -47,7 +47,9 @@ class Pipeline:
                 delayed.add(operator)
             if isinstance(operator, Sink) and operator.internal and node.topic is not None:
                 self.sinks[node.topic] = self._delays[operator]
-                operator.keeps_order = operator not in delayed
+                # Windows need delayed results at their own time. Version 0.7 would drop them as late at another one.
+                needs_time = operator in delayed or (node.feeds_windows and self._delays[operator] > 0)
+                operator.keeps_order = not needs_time
         self.sources = {source.topic: built[source.node] for source in subtopology.sources}
         self.mixed = Mixed.find(subtopology, built, task.counts)
         self.idle_ms = min((node.idle_ms for node in subtopology.nodes if node.idle_ms is not None), default=math.inf)

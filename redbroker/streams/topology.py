@@ -53,6 +53,7 @@ class Node:
     format   of its first store, if queries can read it
     idle_ms  after so long without records, the stream time goes on with the clock
     is_timed what is due there must not see later records, also if these are of other topics
+    feeds_windows   a sink whose records next reach the state of windows, or of a join. `Topology.subtopologies` sets it
     """
 
     name: str
@@ -65,6 +66,7 @@ class Node:
     format: StoreFormat | None = None
     idle_ms: int | None = None
     is_timed: bool = False
+    feeds_windows: bool = False
 
     @property
     def named_by(self) -> str:
@@ -113,6 +115,18 @@ class Subtopology:
     name: str
     sources: tuple[Source, ...]
     nodes: tuple[Node, ...]
+
+    def reaches_windows(self, source: Source) -> bool:
+        """Whether a first state that the records of a source reach is that of windows, or of a join."""
+        stateless = {source.node}
+        for node in self.nodes:
+            if stateless.isdisjoint(node.parents):
+                continue
+            if not node.stores:
+                stateless.add(node)
+            elif node.operation == "join" or (node.format is not None and node.format.window):
+                return True
+        return False
 
     def is_one_by_one(self, source: Source) -> bool:
         """Whether each record of a source must have all its effects before the next one.
@@ -226,6 +240,7 @@ class Topology:
                     for each in before:  # grows
                         before += [other for other in senders(each) if other not in before]
                     source.awaited = reader not in before
+                    self.internal[source.topic][0].feeds_windows = reader.reaches_windows(source)
 
     def uncertain(self) -> list[str]:
         """Internal topics whose order is not certain in a replay: the tasks that read them also send to them.

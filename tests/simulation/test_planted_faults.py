@@ -56,7 +56,7 @@ FAULTS = {
         "streams", "engine/lua/commit_task.lua", "if tonumber(stored) == number then return 0 end", ""
     ),
     "the changes of a row pass each other in an internal topic": Planted(
-        "streams", "streams/pipeline.py", "keeps_order = operator not in delayed", "keeps_order = False"
+        "streams", "streams/pipeline.py", "keeps_order = not needs_time", "keeps_order = False"
     ),
 }  # fmt: skip
 

@@ -9,6 +9,7 @@ import pytest
 
 from redbroker import KafkaError, RedBroker, tumbling
 from redbroker.streams.operators.process import KeyContext
+from redbroker.streams.operators.sink import Sink
 from redbroker.streams.stream import Stream
 from tests.support.streams import send_together
 
@@ -69,3 +70,17 @@ async def test_the_app_stops_by_default(app: RedBroker, make: Any, failed: str) 
         with pytest.raises(KafkaError, match=f"{failed}cannot be processed: ValueError: k30 is wrong"):
             await send_together(t, "in", [("end", 1, 10)])
         assert await t.sent("out") == []
+
+
+@pytest.mark.parametrize(("to_windows", "keeps_order"), [(True, False), (False, True)])
+async def test_delayed_results_behind_a_store_keep_their_own_time_for_windows(
+    to_windows: bool, keeps_order: bool
+) -> None:
+    app, minute = RedBroker(application_id="app"), timedelta(minutes=1)
+    one, two = app.stream("a", partitions=1), app.stream("b", partitions=1)
+    groups = one.join(two, lambda a, b: a, within=minute, how="left").to_table().to_stream().group_by(lambda a: "all")
+    (groups.windowed_by(tumbling(minute)) if to_windows else groups).count()
+    async with app.test():
+        assert app.streams is not None
+        operators = [each for task in app.streams.tasks.values() for each in task._pipeline._delays]
+        assert [each.keeps_order for each in operators if isinstance(each, Sink)] == [keeps_order]
