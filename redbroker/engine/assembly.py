@@ -203,9 +203,7 @@ async def assemble(
         shares=shares,
         share_offsets=ShareOffsets(groups, shares, topics),
         delayed=Delayed(shares, pressure),
-        results=Results(
-            storage, announcements, settings, lambda queue, slot: durability.copies(topics.get(queue), slot)
-        ),
+        results=Results(storage, announcements, settings, lambda name, slot: durability.copies(topics.get(name), slot)),
         lags=Lags(groups, offsets, shares, topics, log, status),
         dead_letters=dead_letters,
         status=status,

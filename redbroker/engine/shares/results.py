@@ -58,8 +58,8 @@ class StoredJob(NamedTuple):
 class Results:
     """Stores states and results, and waits for them.
 
-    What a failover must not undo is as durable as the jobs of its `queue`. `copies` returns how many copies that are,
-    for a queue and a hash slot.
+    What a failover must not undo is as durable as the job: it waits for the copies of its `topic`, or for none if
+    that is empty. `copies` returns how many that are, for a topic and a hash slot.
     """
 
     def __init__(
@@ -68,9 +68,9 @@ class Results:
         self._storage, self._announcements, self._prefix = storage, announcements, settings.key_prefix
         self._copies, self._timeout_ms = copies, settings.storage_timeout_ms
 
-    async def register(self, job_id: str, queue: str, sent: bytes, delay_ms: int) -> None:
+    async def register(self, job_id: str, queue: str, sent: bytes, delay_ms: int, *, topic: str) -> None:
         """Store what the sender knows of a job that can start in `delay_ms`."""
-        await self._write(job_id, queue, "change_job", -1, UNFINISHED_MS + delay_ms, "queue", queue, "sent", sent)
+        await self._write(job_id, topic, "change_job", -1, UNFINISHED_MS + delay_ms, "queue", queue, "sent", sent)
 
     async def begin(
         self, job_id: str, queue: str, attempt: int, *, lock_ms: int, keep_ms: int, if_cancelled: bytes
@@ -88,14 +88,14 @@ class Results:
         return bool(await self._storage.run(script("change_job"), (self._key(job_id),), words))
 
     async def store(
-        self, job_id: str, value: bytes, keep_ms: int = TTL_MS, *, cancelled: bool = False, queue: str = ""
+        self, job_id: str, value: bytes, keep_ms: int = TTL_MS, *, cancelled: bool = False, topic: str = ""
     ) -> None:
         """Store a result. A later one replaces it."""
-        await self._write(job_id, queue, "store_result", value, keep_ms, int(cancelled))
+        await self._write(job_id, topic, "store_result", value, keep_ms, int(cancelled))
 
-    async def cancel(self, job_id: str, if_cancelled: bytes, *, queue: str = "") -> bool:
+    async def cancel(self, job_id: str, if_cancelled: bytes, *, topic: str = "") -> bool:
         """Cancel a job, or notify the process that runs it. Returns False if it is unknown, or has a result."""
-        return bool(await self._write(job_id, queue, "cancel_job", if_cancelled))
+        return bool(await self._write(job_id, topic, "cancel_job", if_cancelled))
 
     async def read(self, job_id: str) -> StoredJob | None:
         """All that is stored of a job."""
@@ -153,9 +153,11 @@ class Results:
                 return found
             await self._announcements.wait({key: counter}, 1, min(left_s, max(0.0, check_s - now_s())))
 
-    async def _write(self, job_id: str, queue: str, operation: str, *args: Argument) -> Any:
+    async def _write(self, job_id: str, topic: str, operation: str, *args: Argument) -> Any:
         key = self._key(job_id)
-        replicas = self._copies(queue, key_slot(key)) - 1
+        if not topic:
+            return await self._storage.run(script(operation), (key,), args)
+        replicas = self._copies(topic, key_slot(key)) - 1
         reply, acked = await self._storage.run_acked(
             script(operation), (key,), args, replicas=replicas, timeout_ms=self._timeout_ms
         )

@@ -33,17 +33,18 @@ async def test_what_a_failover_must_not_undo_waits_for_the_copies_of_its_queue()
         async with Engine.open(Settings(storage_url=master.url, replicas=1)) as engine:
             await engine.topics.ensure("quick", 1, {"min.insync.replicas": "1"})
             results = engine.results
-            await results.register("j1", "safe", b"{}", 0)
+            await results.register("j1", "safe", b"{}", 0, topic="safe")
             results._timeout_ms = 100
             replica.stop()
             for write in (
-                lambda: results.register("j2", "safe", b"{}", 0),
-                lambda: results.store("j2", b"=1", queue="safe"),
-                lambda: results.cancel("j1", b"!", queue="safe"),
+                lambda: results.register("j2", "safe", b"{}", 0, topic="safe"),
+                lambda: results.store("j2", b"=1", topic="safe"),
+                lambda: results.cancel("j1", b"!", topic="safe"),
             ):
                 assert await error_of(write()) is ErrorCode.REQUEST_TIMED_OUT
-            await results.store("j3", b"=1", queue="quick")
+            await results.store("j3", b"=1", topic="quick")
+            await results.register("j4", "safe", b"{}", 0, topic="")
             before = master.info("master_repl_offset")
-            assert await results.cancel("j1", b"!", queue="quick")
+            assert await results.cancel("j1", b"!", topic="quick")
             assert master.info("master_repl_offset") != before  # a repeated call writes, so WAIT covers it
             replica.cont()

@@ -40,7 +40,7 @@ class Attempt:
 
     def __init__(self, results: Results, queue: QueueOptions, record: ConsumerRecord) -> None:
         self._results, self._queue = results, queue
-        self._id, self._keep_ms = id_of(record), result_ms(record)
+        self._id, self._keep_ms, self._topic = id_of(record), result_ms(record), record.topic
         self._loop, self._tasks = asyncio.get_running_loop(), Tasks()
         self._progress: bytes | None = None  # the last report; any thread sets it
         self._stored: bytes | None = None
@@ -102,7 +102,7 @@ class Attempt:
         if fields := self._last_progress:
             await repeated(lambda: self._results.note(self._id, lock_ms=-1, delay_ms=0, **fields))
         value = result or cancelled(self._id, self._queue.name)
-        store = functools.partial(self._results.store, cancelled=result is None, queue=self._queue.name)
+        store = functools.partial(self._results.store, cancelled=result is None, topic=self._topic)
         await repeated(lambda: store(self._id, value, self._keep_ms))
 
     @property

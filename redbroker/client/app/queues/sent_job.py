@@ -250,14 +250,15 @@ class SentJob(Generic[R]):
         result = cancelled(self.id, self._queue)
         if await self._gone(job) is not None:
             return False
-        if not await engine.results.cancel(self.id, result, queue=job.queue):
+        if not await engine.results.cancel(self.id, result):
             return False
         if place is not None and place.offset < 0:  # this frees its memory, and its unique text
             key = place.unique or own_key(self.id)
             gone = await engine.delayed.cancel(place.topic, place.number, job.queue, key, id=new_id(), only=self.id)
             if gone is not None and (gone.batch or place.unique):  # no worker asks for its state any more
-                await engine.results.store(self.id, result, origin.keep_ms, cancelled=True, queue=job.queue)
-        return True
+                await engine.results.store(self.id, result, origin.keep_ms, cancelled=True)
+        # Last: while a replica is missing, this raises, and the steps before must not be left out.
+        return await engine.results.cancel(self.id, result, topic=origin.topic or job.queue)
 
     def _decoded(self, stored: bytes) -> Any:
         queue = self._running_app().queues.get(self._queue)

@@ -99,7 +99,8 @@ class WaitingJobs:
             where: dict[str, Any] = {"partition": number, "offset": offset, "unique": unique}
             origin = dataclasses.replace(origin, topic=topic.name, topic_id=str(topic.id), **where)
         delay_ms, queue = max(0, origin.due_ms - self._app.clock.now_ms()), self._options.name
-        note = partial(self._app.engine.results.register, id, queue, origin.pack(), delay_ms)
+        durable = origin.topic if self._app.config.acks == -1 else ""
+        note = partial(self._app.engine.results.register, id, queue, origin.pack(), delay_ms, topic=durable)
         try:
             await repeated(note, self._store_s)
         except KafkaError as error:
@@ -143,19 +144,19 @@ async def cancel(engine: Engine, queue: str, topics: Iterable[Topic], unique: st
         job = await repeated(partial(delayed.cancel, topic, UNIQUE_PARTITION, queue, unique, id=new_id()), timeout_s)
         if job is not None and job.id:
             with contextlib.suppress(KafkaError):  # its sender then learns it a little later
-                await _note_cancelled(engine, queue, job)
+                await _note_cancelled(engine, queue, topic, job)
         found |= job is not None
         found |= await repeated(partial(delayed.unschedule, topic, unique, id=new_id()), timeout_s)
     return found
 
 
-async def _note_cancelled(engine: Engine, queue: str, job: CancelledRecord) -> None:
+async def _note_cancelled(engine: Engine, queue: str, topic: Topic, job: CancelledRecord) -> None:
     """Store the result of a cancelled job, if it can have one."""
     if job.batch and not any(map(wants_result, iter_records(job.batch))):
         return
     stored = await engine.results.read(job.id)
     keep_ms = TTL_MS if stored is None else Origin.of(stored).keep_ms
-    await engine.results.store(job.id, cancelled(job.id, queue), keep_ms, cancelled=True, queue=queue)
+    await engine.results.store(job.id, cancelled(job.id, queue), keep_ms, cancelled=True, topic=topic.name)
 
 
 def batch_of(record: EncodedRecord, time_ms: int) -> bytes:

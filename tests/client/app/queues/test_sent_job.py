@@ -334,3 +334,16 @@ async def test_a_large_result_waits_while_redis_is_full(valkey: Server, web: Red
     with configured(valkey, "maxmemory", "1"):
         await web.engine.results.store("small", bytes(4_096))
         assert await error_of(web.engine.results.store("large", bytes(4_097))) is ErrorCode.KAFKA_STORAGE_ERROR
+
+
+@pytest.mark.virtual_time
+async def test_while_a_replica_is_missing_a_cancellation_raises_and_frees_the_unique_text(valkey: Server) -> None:
+    app = RedBroker(valkey.url, acks=1)
+    queue = app.queue("q")
+    async with app.sending():
+        app.engine.results._copies = lambda topic, slot: 2
+        began_s = asyncio.get_running_loop().time()
+        first = await queue.send(b"x", result=True, delay="1h", unique="u")
+        assert asyncio.get_running_loop().time() < began_s + 1  # acks=1 waits for no replica
+        assert await error_of(first.cancel()) is ErrorCode.REQUEST_TIMED_OUT
+        assert (await queue.send(b"y", unique="u")).is_new
