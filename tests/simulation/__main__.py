@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import faulthandler
 import itertools
+import math
 import multiprocessing
 import os
 import random
+import signal
 import sys
 import time
 from collections import Counter
@@ -19,6 +22,8 @@ from pathlib import Path
 from tests.simulation.run import FAULTS_S, LOADS, Outcome, load_of, preload, simulate
 
 HISTORIES = Path("build/simulate")
+PROCESSOR_S, PROCESSOR_S_PER_S = 200, 3
+"""The processor time after which a run is in an endless loop: ten times what the slowest load needs."""
 
 
 def arguments() -> argparse.Namespace:
@@ -26,9 +31,9 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="make simulate ARGS=…", description=__doc__)
     parser.add_argument("--seed", type=int, help="the first seed; default: a random one")
     parser.add_argument("--runs", type=positive, help="how many seeds; default: one for each load")
-    parser.add_argument("--minutes", type=float, help="begin runs for so long")
+    parser.add_argument("--minutes", type=duration, help="begin runs for so long")
     parser.add_argument("--load", choices=LOADS, help="only the seeds of this load")
-    parser.add_argument("--faults-s", type=float, default=FAULTS_S, help="virtual seconds with faults in each run")
+    parser.add_argument("--faults-s", type=duration, default=FAULTS_S, help="virtual seconds with faults in each run")
     parser.add_argument("--processes", type=positive, default=os.cpu_count(), help="runs at the same time")
     parser.add_argument("--all", action="store_true", help="continue after a seed has failed")
     return parser.parse_args()
@@ -41,8 +46,17 @@ def positive(text: str) -> int:
     return int(text)
 
 
+def duration(text: str) -> float:
+    """A time that is long enough for something to run."""
+    if not 0.01 <= float(text) < math.inf:
+        raise argparse.ArgumentTypeError("must be at least 0.01")
+    return float(text)
+
+
 def in_child(seed: int, options: argparse.Namespace, pipe: Connection) -> None:
     """Run a seed, and end without cleaning up: the simulated processes still have their tasks."""
+    faulthandler.register(signal.SIGVTALRM, chain=True)  # shows where it spins, and ends the process
+    signal.setitimer(signal.ITIMER_VIRTUAL, PROCESSOR_S + PROCESSOR_S_PER_S * options.faults_s)
     pipe.send(simulate(seed, options.faults_s, traces=options.runs == 1))
     os._exit(0)
 
@@ -64,7 +78,7 @@ def outcomes(seeds: Iterator[int], options: argparse.Namespace) -> Iterator[Outc
                 try:
                     yield pipe.recv()
                 except EOFError:
-                    sys.exit(f"the process of {running[pipe].name} has died")
+                    sys.exit(f"FAILED {running[pipe].name}: its process has died, or was in an endless loop")
                 running.pop(pipe).join()
     finally:
         for child in running.values():
@@ -100,13 +114,13 @@ def main() -> int:
     options = arguments()
     if os.environ.get("PYTHONHASHSEED") != "0":
         os.execve(sys.executable, sys.orig_argv, {**os.environ, "PYTHONHASHSEED": "0"})
+    preload()
     first = random.randrange(1_000_000) if options.seed is None else options.seed
     seeds: Iterable[int] = (each for each in itertools.count(first) if options.load in (None, load_of(each)))
     if options.minutes:
         end_s = time.monotonic() + 60 * options.minutes
         seeds = itertools.takewhile(lambda _: time.monotonic() < end_s, seeds)
     seeds = itertools.islice(seeds, options.runs or (None if options.minutes else len(LOADS)))
-    preload()
     digests, faults, failed = {}, Counter[str](), 0
     for outcome in outcomes(seeds, options):
         report(outcome, options.faults_s)
@@ -117,7 +131,7 @@ def main() -> int:
     print(", ".join(f"{count} {name}" for name, count in sorted(faults.items())))
     digest = f"{reduce(xor, (int(each, 16) for each in digests.values()), 0):016x}"  # of one run: its own
     print(f"runs: {len(digests)}, failed: {failed}, faults: {faults.total()}, digest: {digest}")
-    return bool(failed)
+    return bool(failed or not digests)
 
 
 if __name__ == "__main__":

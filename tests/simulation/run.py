@@ -7,8 +7,9 @@ Besides those of the checkers, it finds these anomalies:
 | anomaly | what it is |
 |---|---|
 | unfinished | at the end, a reader or a group has not reached the end, a transaction is open, or outputs wait |
+| no-work | after the last fault, no client of some kind had a success |
 | never-ends | a client, or the final read, has not ended in time |
-| client-failed | a client has ended with an exception, although it had started |
+| client-failed | a client has ended too early or with an exception, although it had started |
 | unhandled-error | the event loop has reported an exception that no code has handled |
 """
 
@@ -36,7 +37,7 @@ from tests.system.faults.stream_clients import find_anomalies
 from tests.system.faults.verdict import Verdict
 
 FAULTS_S = 150.0
-QUIET_S = 10.0
+QUIET_S = 15.0
 SETTLE_S = 75.0
 """The bound for all work: a session of 45 s, the longest delay, and a jump of the clock."""
 END_S = 70.0
@@ -138,12 +139,16 @@ async def direct(world: World, nemesis: Nemesis, load: Load, faults_s: float) ->
         if not world.verdict.valid:
             return
     history.add("quiet", "ok")
+    quiet_s = loop.time()
     await asyncio.sleep(QUIET_S)
     for each in world.clients:
         if each.kind in load.writers:
             each.place.stop.set()
     await asyncio.sleep(SETTLE_S)
     history.add("settled", "ok")
+    for kind in dict.fromkeys((*load.writers, *load.others)):
+        if not any(name.startswith(kind) and at > quiet_s for name, at in world.succeeded.items()):
+            world.anomaly("no-work", kind)
     async with asyncio.timeout(END_S):
         await describe(world, load)
     await stop(world, world.clients)

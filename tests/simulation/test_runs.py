@@ -10,13 +10,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.simulation.__main__ import arguments
+
 ROOT = Path(__file__).parents[2]
 
 
-def simulated(folder: Path, *arguments: str, **environment: str) -> tuple[int, str]:
+def simulated(folder: Path, *words: str, **environment: str) -> tuple[int, str]:
     """Exit code and output of the command. If `folder` has a `redbroker`, that one runs."""
     environment = {**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": str(ROOT), **environment}
-    command = [sys.executable, "-m", "tests.simulation", *arguments]
+    command = [sys.executable, "-m", "tests.simulation", *words]
     ended = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
     return ended.returncode, ended.stdout + ended.stderr
 
@@ -38,3 +40,10 @@ def test_whole_runs_of_all_loads_are_repeated_exactly(tmp_path: Path) -> None:
     first, second = (simulated(tmp_path, "--seed=6", f"--processes={count}") for count in (1, 2))
     assert first[0] == 0, first[1]
     assert sorted(first[1].splitlines()) == sorted(second[1].splitlines())
+
+
+@pytest.mark.parametrize("argument", ["--minutes=-1", "--minutes=nan", "--faults-s=0", "--runs=0"])
+def test_a_run_without_faults_is_rejected(argument: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "argv", ["simulate", argument])
+    with pytest.raises(SystemExit, match="2"):
+        arguments()

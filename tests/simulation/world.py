@@ -61,7 +61,7 @@ class Lines(History):
         world.checker.add(operation)
         world.jobs.add(operation)
         if operation["type"] == "ok" and operation["f"] not in ("open", "close"):
-            world.working.add(self.by)
+            world.succeeded[self.by] = operation["at"]
 
 
 class World(logging.Handler):
@@ -76,7 +76,8 @@ class World(logging.Handler):
         self.jobs = JobChecker(self.verdict)
         self.lines: list[bytes] = []
         self.clients: list[Client] = []
-        self.working: set[str] = set()
+        self.succeeded: dict[str, float] = {}
+        """When each client last had a success."""
         self._numbers = Counter[str]()
         self.wall_s = WALL_S
         self.main = self.process("main")
@@ -126,10 +127,10 @@ class World(logging.Handler):
         """A client may only end when it should, or if Redis is away while it starts."""
         error = asyncio.CancelledError() if client.task.cancelled() else client.task.exception()
         self.kill(client)
-        if isinstance(error, KafkaError) and client.place.name not in self.working and not client.place.stop.is_set():
+        if isinstance(error, KafkaError) and client.place.name not in self.succeeded and not client.place.stop.is_set():
             client.place.history.add("error", "info", error=str(error))
             self.main.call_later(RESTART_S, self.replace, client)
-        elif error is not None:
+        elif error is not None or not client.place.stop.is_set():
             self.anomaly("client-failed", f"{client.place.name}: {error!r}")
 
 

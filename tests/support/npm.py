@@ -21,7 +21,7 @@ def installed(package: str, version: str, folder: Path) -> Path | str:
         with tempfile.TemporaryDirectory(dir=folder) as new:  # an installation that is interrupted must not count
             words = ["npm", "install", "--silent", "--no-audit", "--no-fund", "--ignore-scripts", "--prefix", new]
             try:
-                done = subprocess.run([*words, f"{package}@{version}"], capture_output=True, text=True, timeout=60)
+                done = subprocess.run([*words, f"{package}@{version}"], capture_output=True, text=True, timeout=600)
             except subprocess.TimeoutExpired:
                 return "the npm registry does not answer"
             if done.returncode:

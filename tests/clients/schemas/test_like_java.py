@@ -11,6 +11,7 @@ import pytest
 from redbroker.schemas.registry import Registry, mock_client
 from tests.clients.schemas import referee
 from tests.support import kafka_jars
+from tests.support.tools import fetched
 
 
 async def check_all(cases: list[referee.Case], registry: Registry) -> None:
@@ -35,6 +36,5 @@ async def test_with_recorded_answers() -> None:
 @pytest.mark.matrix
 @pytest.mark.timeout(900)
 async def test_with_new_cases() -> None:
-    if isinstance(classes := kafka_jars.libraries("schemas", *referee.LIBRARIES), str):
-        pytest.skip(classes)
+    classes = fetched(kafka_jars.libraries("schemas", *referee.LIBRARIES), "Java and Maven")
     await check_all(await referee.judged(referee.drawn(secrets.randbits(32), 600), in_memory(), classes), in_memory())

@@ -13,6 +13,7 @@ from redbroker.schemas.registry import Registry
 from tests.clients.schemas import dialog, referee
 from tests.support import kafka_jars
 from tests.support.schemas import http_registry
+from tests.support.tools import fetched
 
 APICURIO = "io.apicurio:apicurio-registry-app:2.3.1.Final"
 
@@ -26,8 +27,7 @@ def test_the_registry_of_the_tests_gives_the_recorded_answers() -> None:
 @pytest.mark.matrix
 @pytest.mark.timeout(900)
 async def test_the_recorded_cases_pass_with_apicurio(tmp_path: Path) -> None:
-    if isinstance(folder := kafka_jars.application(APICURIO), str):
-        pytest.skip(folder)
+    folder = fetched(kafka_jars.application(APICURIO), "Java and Maven")
     with contextlib.closing(socket.create_server(("127.0.0.1", 0))) as free:
         port, log = free.getsockname()[1], tmp_path / "log"
     options = "-Dquarkus.http.host=127.0.0.1", f"-Dquarkus.http.port={port}"
