@@ -12,6 +12,7 @@ import dataclasses
 from collections import deque
 from collections.abc import Mapping
 from datetime import UTC, datetime
+from enum import Enum
 from typing import Any
 
 from pydantic import BaseModel
@@ -22,7 +23,8 @@ __all__ = ["difference"]
 def difference(sent: Any, read: Any, path: str = "", *, defaults: bool = False) -> str | None:
     """The first part that differs, and how; None if there is none. Without its value, which may be secret.
 
-    defaults   a dict may be read with further keys, and without its `-type`: a schema has both
+    defaults   a dict may be read with further keys, and without its `-type`: a schema has both. An enum in it
+               may be read as its value
     """
     try:
         if sent == read:
@@ -30,8 +32,8 @@ def difference(sent: Any, read: Any, path: str = "", *, defaults: bool = False) 
     except Exception:  # an array compares element by element and has no truth value
         return None if type(sent) is type(read) else _sentence(sent, read, path)
     if defaults and isinstance(sent, Mapping) and isinstance(read, dict):
-        sent = {key: each for key, each in sent.items() if key != "-type" or key in read}
-        read = {key: each for key, each in read.items() if key in sent}
+        sent = {key: _without_enums(each) for key, each in sent.items() if key != "-type" or key in read}
+        read = {key: _without_enums(each) for key, each in read.items() if key in sent}
     if type(sent) is not type(read):
         return _sentence(sent, read, path)
     if isinstance(sent, datetime) and sent.tzinfo and read.tzinfo:  # in a repeated hour, `==` is false between zones
@@ -51,6 +53,12 @@ def difference(sent: Any, read: Any, path: str = "", *, defaults: bool = False) 
         for name, value in ours.items()
     )
     return next(filter(None, parts), None)
+
+
+def _without_enums(value: Any) -> Any:
+    if type(value) is list:
+        return list(map(_without_enums, value))
+    return value.value if isinstance(value, Enum) else value
 
 
 def _parts(value: Any) -> Mapping[Any, Any] | None:

@@ -154,3 +154,9 @@ async def test_a_dict_may_lack_fields_with_defaults_and_may_stand_for_a_class() 
         async with orders_with(kind, schema) as (orders, t):
             await orders.send({"id": 1})
             assert await t.sent("orders") == [read]
+
+
+async def test_a_dict_may_contain_members_of_an_enum() -> None:
+    async with orders_with(dict, Avro(record(now=COLOURS[0], past={"type": "array", "items": "Light"}))) as (orders, t):
+        await orders.send({"now": Light.RED, "past": [Light.RED]})
+        assert await t.sent("orders") == [{"now": "RED", "past": ["RED"]}]
