@@ -21,7 +21,8 @@ STRUCT, LIST, VALUE = "google.protobuf.Struct", "google.protobuf.ListValue", "go
 def plain_of(message: Any, structs: bool = False) -> Any:
     """A message as a dict. Optional fields that are not set are None, enums are names, and timestamps datetimes.
 
-    structs   `Struct`, `ListValue` and `Value` are values of JSON, instead of dicts of their fields
+    structs   `Struct`, `ListValue` and `Value` are values of JSON, instead of dicts of their fields. None is
+              then the null of a `Value`, so one that is not set is left out
     """
     name, convert = message.DESCRIPTOR.full_name, _PLAIN[structs]
     if name in (TIME, SPAN):
@@ -35,10 +36,12 @@ def plain_of(message: Any, structs: bool = False) -> Any:
     plain: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
-        if field.has_presence:
-            plain[field.name] = convert(field, value) if message.HasField(field.name) else None
-        else:
+        if not field.has_presence:
             plain[field.name] = _each(field, value, convert)
+        elif message.HasField(field.name):
+            plain[field.name] = convert(field, value)
+        elif not (structs and _is_value(field)):
+            plain[field.name] = None
     return plain.popitem()[1] if structs and name in (STRUCT, LIST) else plain
 
 
@@ -65,11 +68,16 @@ def message_of(descriptor: Any, plain: Any, structs: bool = False) -> Any:
         raise TypeError(f"{descriptor.name} is expected, not {type(plain).__name__}")
     arguments, fields, convert = dict(plain), descriptor.fields_by_name, functools.partial(_message, structs)
     for key, value in plain.items():
-        if value is not None and key in fields and fields[key].message_type is not None:
+        has_null = structs and key in fields and _is_value(fields[key])
+        if (value is not None or has_null) and key in fields and fields[key].message_type is not None:
             arguments[key] = (
                 convert(fields[key], value) if fields[key].has_presence else _each(fields[key], value, convert)
             )
     return kind(**arguments)
+
+
+def _is_value(field: Any) -> bool:
+    return bool(field.has_presence and field.message_type and field.message_type.full_name == VALUE)
 
 
 def _each(field: Any, value: Any, convert: Callable[[Any, Any], Any]) -> Any:

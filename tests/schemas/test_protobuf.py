@@ -189,3 +189,15 @@ async def test_structs_are_dicts_of_their_fields_unless_they_are_plain(kind: str
     async with orders_with(dict, Protobuf(message, plain_structs=True)) as (orders, t):
         await orders.send({"f1": plain})
         assert (await t.sent("orders"), orders.encode(None, {"f1": plain})[1]) == ([{"f1": plain}], data)
+
+
+@pytest.mark.parametrize("plain", [False, True])
+@pytest.mark.parametrize("shape", ["single", "oneof"])
+@pytest.mark.parametrize("fields", [{}, {"f1": {"null_value": 0}}, {"f2": 1}])
+async def test_a_forwarded_value_stays_null_or_not_set(plain: bool, shape: str, fields: Any) -> None:
+    kind = protobuf_cases.class_of(protobuf_cases.file_of([(1, shape, ".google.protobuf.Value"), (2, shape, "int32")]))
+    async with orders_with(dict, Protobuf(kind, plain_structs=plain)) as (orders, t):
+        await orders.register_schemas()
+        data = orders.encode(None, {})[1] + kind(**fields).SerializeToString()
+        await orders.app.send_bytes("orders", data)
+        assert [orders.encode(None, each)[1] for each in await t.sent("orders")] == [data]

@@ -87,7 +87,7 @@ def in_python(fields: list[Any], value: dict[str, Any]) -> dict[str, Any]:
             found[name] = [one(kind, each) for each in value.get(name, ())]
         elif shape == "map":
             found[name] = {key: one(kind, each) for key, each in value.get(name, {}).items()}
-        else:
+        elif name in value or kind != ".google.protobuf.Value":  # None is its null
             found[name] = (
                 one(kind, value[name]) if name in value else one(kind, VALUES[kind][0]) if has_default else None
             )
