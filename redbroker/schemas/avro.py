@@ -13,6 +13,7 @@ from redbroker.schemas.avro_limits import check_of
 from redbroker.schemas.avro_reading import Resolution
 from redbroker.schemas.avro_types import Type, bare, parse
 from redbroker.schemas.avro_writing import Writing
+from redbroker.schemas.declared import Declared
 from redbroker.schemas.named import named
 from redbroker.schemas.registry import Written, library
 from redbroker.schemas.schema import Reader, Schema, json_text
@@ -29,6 +30,7 @@ class Avro(Schema):
     """
 
     _format = "AVRO"
+    _declared = Declared()
 
     def __init__(
         self, schema: str | dict[str, Any] | list[Any] | Path | None = None, *, subject: str | None = None,
@@ -64,8 +66,10 @@ class Avro(Schema):
         theirs = parse(written.text, written.references.values())
         ours = theirs if self._text is None else self._type
         names = with_names and (self._has_choices or self._text is None)
-        converts = [(usual := Resolution(names)).of(theirs, ours)]
-        converts += [Resolution(names, without=each).of(theirs, ours) for each in sorted(usual.one_sided)]
+        converts = [(usual := Resolution(names)).of(theirs, ours, self._declared)]
+        converts += [
+            Resolution(names, without=each).of(theirs, ours, self._declared) for each in sorted(usual.one_sided)
+        ]
         if _is_raw(theirs):
             return converts
         name = theirs.name if with_names and self._text is None and theirs.kind == "record" else None

@@ -9,6 +9,8 @@ from functools import partial
 from typing import Any
 
 from redbroker.schemas.avro_types import Type
+from redbroker.schemas.avro_units import time_reader
+from redbroker.schemas.declared import Declared
 from redbroker.schemas.named import named
 from redbroker.schemas.registry import library
 
@@ -32,19 +34,19 @@ JSON_TYPES: dict[str, Any] = {
 class Resolution:
     """`with_names`: records and enums keep their name where a union has several.
 
-    without    "theirs" or "ours": ignore a logical type that only this schema has
+    without    "theirs" or "ours": ignore a logical type that only this schema has, except where a time is declared
     one_sided  which of the schemas have such a type
     """
 
     def __init__(self, with_names: bool, without: str = "") -> None:
         self._with_names, self._without = with_names, without
         self.one_sided: set[str] = set()
-        self._records: dict[tuple[Type, Type], Convert] = {}
+        self._records: dict[tuple[Type, Type, frozenset[int]], Convert] = {}
 
-    def of(self, theirs: Type, ours: Type, others: frozenset[str] = frozenset()) -> Convert:
+    def of(self, theirs: Type, ours: Type, declared: Declared, others: frozenset[str] = frozenset()) -> Convert:
         """The conversion. If the types are incompatible, it raises when it is called: other branches may fit."""
         if theirs.kind == "union":
-            branches = {str(at): self.of(each, ours, _names(theirs)) for at, each in enumerate(theirs.parts)}
+            branches = {str(at): self.of(each, ours, declared, _names(theirs)) for at, each in enumerate(theirs.parts)}
             if not theirs.is_optional:
                 return lambda value: branches[(item := value.popitem())[0]](item[1])
             of_null, other = (branches[at] for at in ("01" if theirs.parts[0].kind == "null" else "10"))
@@ -52,30 +54,35 @@ class Resolution:
         found = max(ours.parts if ours.kind == "union" else [ours], key=partial(_fit, theirs), default=ours)
         if not _fit(theirs, found):
             return partial(_incompatible, f"{theirs.name} cannot be read as {ours.name}")
-        convert, others = self._of_values(theirs, found), (others | _names(ours)) - {theirs.name, found.name}
-        if read := _logical(theirs) or _logical(found):  # the writer's has the unit or the scale
+        convert = self._of_values(theirs, found, declared)
+        others, is_span = (others | _names(ours)) - {theirs.name, found.name}, "timedelta" in declared.times
+        if (declared.times or _logical(found)) and (read := time_reader(theirs, is_span)):
+            convert = read
+        elif declared.times and not _logical(theirs) and (read := time_reader(found, is_span)):
+            convert = _after(convert, read)
+        elif read := _logical(theirs) or _logical(found):  # the writer's has the unit or the scale
             side = "ours" if not _logical(theirs) else None if found.logical else "theirs"
             self.one_sided.update([side] if side else ())
-            if side != self._without:
+            if side != self._without or declared.times:
                 convert = _after(convert, read) if side == "ours" else read
         if self._with_names and others and found.full_name:
             return _after(convert, partial(named, name=found.name, others=others))
         return convert
 
-    def _of_values(self, theirs: Type, ours: Type) -> Convert:
+    def _of_values(self, theirs: Type, ours: Type, declared: Declared) -> Convert:
         if theirs.kind == "record":
-            return self._records.get((theirs, ours)) or self._of_record(theirs, ours)
+            return self._records.get((theirs, ours, declared.key)) or self._of_record(theirs, ours, declared)
         if theirs.kind == "enum":
             known, other = set(ours.given["symbols"]), ours.given.get("default")
             symbols = {at: each if each in known else other for at, each in enumerate(theirs.given["symbols"])}
             return lambda at: symbols[at] or _incompatible(f"{ours.name} lacks {theirs.given['symbols'][at]}", at)
-        if not theirs.parts or (item := self.of(theirs.parts[0], ours.parts[0])) is _same:
+        if not theirs.parts or (item := self.of(theirs.parts[0], ours.parts[0], declared.part())) is _same:
             return PROMOTIONS.get((theirs.kind, ours.kind), _same)
         if theirs.kind == "array":
             return lambda items: list(map(item, items))
         return lambda items: dict(zip(items, map(item, items.values()), strict=True))
 
-    def _of_record(self, theirs: Type, ours: Type) -> Convert:
+    def _of_record(self, theirs: Type, ours: Type, declared: Declared) -> Convert:
         steps: list[tuple[str, str | None, Convert]] = []
 
         def convert(value: dict[str | None, Any]) -> dict[str, Any]:
@@ -84,19 +91,22 @@ class Resolution:
                 found[name] = step(value.get(source))
             return found
 
-        self._records[theirs, ours] = convert  # it may contain itself
+        self._records[key := (theirs, ours, declared.key)] = convert  # it may contain itself
         written = {given["name"]: each for given, each in theirs.fields}
         for given, each in ours.fields:
             name = given["name"]
             if source := next((one for one in (name, *given.get("aliases", ())) if one in written), None):
-                steps.append((name, source, self.of(written[source], each)))
+                steps.append((name, source, self.of(written[source], each, declared.part(name))))
             elif "default" in given:
-                steps.append((name, None, partial(_default, each, given["default"])))
+                default: Convert = partial(_default, each, given["default"])
+                times, first = declared.part(name).times, next((one for one in each.parts if one.kind != "null"), each)
+                read = times and type(given["default"]) is int and time_reader(first, "timedelta" in times)
+                steps.append((name, None, _after(default, read) if read and not _logical(first) else default))
             else:
                 steps.append((name, None, partial(_incompatible, f"{ours.name}.{name} is missing, and has no default")))
         if steps == [(name, name, _same) for name in written]:
-            self._records[theirs, ours] = _same
-        return self._records[theirs, ours]
+            self._records[key] = _same
+        return self._records[key]
 
 
 def default_of(one: Type, given: Any) -> Any:

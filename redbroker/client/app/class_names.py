@@ -11,6 +11,7 @@ from typing import Any
 
 from pydantic import BaseModel, TypeAdapter
 
+from redbroker.schemas.declared import Declared
 from redbroker.schemas.named import Named, named
 
 __all__ = ["ClassNames", "with_names"]
@@ -24,6 +25,7 @@ class ClassNames:
         parts = list(_dicts(adapter.core_schema))
         self.has_classes = any(map(_is_class, parts))
         by_ref = {each["ref"]: each for each in parts if isinstance(each.get("ref"), str)}
+        self.declared = Declared([adapter.core_schema], by_ref)
         self._unions = [
             {
                 found["cls"] for choice in _dicts(each["choices"], _is_class)

@@ -16,6 +16,7 @@ from pydantic import TypeAdapter
 from redbroker.client.app.class_names import ClassNames, with_names
 from redbroker.client.differences import difference
 from redbroker.client.serializers import has_structs, serializer_for
+from redbroker.schemas.declared import Declared
 from redbroker.schemas.named import Named, named
 from redbroker.streams.serdes import Serde
 
@@ -45,6 +46,7 @@ class Converter(NamedTuple):
     typed: Callable[[Any], Any]
     by_name: Callable[[Any], Any] | None = None
     """As `typed`, for plain values that have names. None if the type has no classes to choose from."""
+    declared: Declared = Declared()
 
 
 def converter_for(kind: Any) -> Converter:
@@ -65,6 +67,7 @@ def converter_for(kind: Any) -> Converter:
         lambda value: _plain(dump(value, by_alias=True, warnings=False, round_trip=True)),
         lambda plain: validate(plain, strict=False, by_alias=True, by_name=True),
         names.typed if names.has_classes else None,
+        names.declared,
     )
 
 

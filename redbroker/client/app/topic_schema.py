@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import logging
 import math
 import time
@@ -25,6 +26,7 @@ from redbroker.client.differences import difference
 from redbroker.client.errors import DeliveryError, ProducerRecord, SerializationError
 from redbroker.client.serializers import JSON, reason, serializer_for
 from redbroker.errors import ErrorCode
+from redbroker.schemas.avro import Avro
 from redbroker.schemas.json_schema import JsonSchema
 from redbroker.schemas.named import named
 from redbroker.schemas.protobuf import Protobuf, is_message
@@ -72,6 +74,9 @@ class TopicSchema:
             raise TypeError(f"{part}_schema needs a type. Fix: add {part}=dict, or a class such as {part}=Order.")
         if isinstance(schema, Protobuf) and is_message(kind):
             schema = schema._for_class()
+        if isinstance(schema, Avro) and not is_message(kind):
+            schema = copy.copy(schema)  # other topics may use it with other types
+            schema._declared = converter_for(kind).declared
         self._topic, self.part, self._schema = topic, part, schema
         self._subject = schema._subject or f"{topic}-{part}"
         self._write, self._typed, self._with_names, self.stored = _conversions(part, kind, schema)
