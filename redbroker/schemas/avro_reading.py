@@ -11,7 +11,7 @@ from typing import Any
 from redbroker.schemas.avro_types import Type
 from redbroker.schemas.avro_units import time_reader
 from redbroker.schemas.declared import Declared
-from redbroker.schemas.named import named
+from redbroker.schemas.named import Branch, named, tags_of
 from redbroker.schemas.registry import library
 
 __all__ = ["Resolution", "default_of"]
@@ -46,7 +46,8 @@ class Resolution:
     def of(self, theirs: Type, ours: Type, declared: Declared, others: frozenset[str] = frozenset()) -> Convert:
         """The conversion. If the types are incompatible, it raises when it is called: other branches may fit."""
         if theirs.kind == "union":
-            branches = {str(at): self.of(each, ours, declared, _names(theirs)) for at, each in enumerate(theirs.parts)}
+            names = _names(theirs)
+            branches = {str(at): self.of(each, ours, declared, names) for at, each in enumerate(theirs.parts)}
             if not theirs.is_optional:
                 return lambda value: branches[(item := value.popitem())[0]](item[1])
             of_null, other = (branches[at] for at in ("01" if theirs.parts[0].kind == "null" else "10"))
@@ -67,6 +68,8 @@ class Resolution:
                 convert = _after(convert, read) if side == "ours" else read
         if self._with_names and others and found.full_name:
             return _after(convert, partial(named, name=found.name, others=others))
+        if found.kind == "record" and ours.kind == "union" and any(_is_like(found, each) for each in ours.parts):
+            return _after(convert, partial(_branch, found.full_name))
         return convert
 
     def _of_values(self, theirs: Type, ours: Type, declared: Declared) -> Convert:
@@ -143,6 +146,19 @@ def _fit(theirs: Type, ours: Type) -> int:
         return 4
     aliases = ours.given.get("aliases", ())
     return 3 if theirs.full_name in aliases else 2 * (theirs.name in (ours.name, *aliases))
+
+
+def _is_like(record: Type, other: Type) -> bool:
+    """Whether a dict with the fields of the record could be sent in the other branch."""
+    if other.kind != "record" or other is record or len(other.parts) != len(record.parts):
+        return other.kind == "map"
+    return {given["name"] for given, _ in record.fields} == {given["name"] for given, _ in other.fields}
+
+
+def _branch(name: str, fields: dict[str, Any]) -> Branch:
+    found = Branch(fields)
+    found.origin = name, tags_of(fields)
+    return found
 
 
 def _names(one: Type) -> frozenset[str]:

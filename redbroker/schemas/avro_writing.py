@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
@@ -11,7 +12,7 @@ from typing import Any
 
 from redbroker.schemas.avro_reading import default_of
 from redbroker.schemas.avro_types import Type
-from redbroker.schemas.named import Named
+from redbroker.schemas.named import Branch, Named, NamedFields, tags_of
 from redbroker.schemas.registry import library
 
 __all__ = ["Writing"]
@@ -120,15 +121,28 @@ def _branch(union: Type, branches: list[Prepare], place: str, value: Any) -> Any
             why = why or (error if places else None)
     if not fitting:
         raise why or _mismatch(place, " or ".join(each.name for each in union.parts), value)
+    if isinstance(value, Branch):
+        own = {at: each for at, each in fitting.items() if value.origin == (union.parts[at].full_name, tags_of(value))}
+        fitting = own or fitting
     losses = {at: _loss(union.parts[at], value) for at in fitting}
     first, *others = (at for at in fitting if losses[at] == min(losses.values()))
-    if others and union.parts[first].kind == "record":
+    is_open = others and union.parts[first].kind == "record"
+    if is_open and (tags_of(value) or (isinstance(value, NamedFields) and value.is_tagged)):
+        first = max(first, *others, key=lambda at: _fit_of_tags(union.parts[at], value))
+    elif is_open:
         names = " or ".join(union.parts[at].full_name for at in (first, *others))
         raise ValueError(
             f"{place} can be {names}. Fix: use a class with the name of the record, or add this name to a dict as"
             ' "-type"'
         )
     return f"b{id(union)}_{first}", {str(first): fitting[first]}
+
+
+def _fit_of_tags(record: Type, value: Mapping[str, Any]) -> tuple[bool, int]:
+    """Whether a tag is the name of a record, and how many texts are the defaults of its fields."""
+    names = {re.sub(r"[\W_]", "", each).lower() for each in tags_of(value)}
+    texts = [(given.get("default"), value.get(given["name"])) for given, _ in record.fields]
+    return record.name.replace("_", "").lower() in names, sum(isinstance(one, str) and one == it for one, it in texts)
 
 
 def _loss(branch: Type, value: Any) -> float:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-__all__ = ["Named", "NamedFields", "NamedSymbol", "named"]
+__all__ = ["Branch", "Named", "NamedFields", "NamedSymbol", "like", "named", "tags_of"]
+
+TAGS = ("kind", "type", "event_type", "tag")
 
 
 class Named:
@@ -15,7 +17,15 @@ class Named:
 
 
 class NamedFields(Named, dict[str, Any]):
-    """A record."""
+    """A record. `is_tagged`: a field shows its class."""
+
+    is_tagged = False
+
+
+class Branch(dict[str, Any]):
+    """A record that was read, and whose fields do not show its branch. `origin`: its full name, and its tags then."""
+
+    origin: tuple[str, list[str]]
 
 
 class NamedSymbol(Named, str):
@@ -29,3 +39,16 @@ def named(value: Any, name: str, others: frozenset[str] = frozenset()) -> Any:
     found = NamedFields(value) if isinstance(value, dict) else NamedSymbol(value)
     found.name, found.others = name, others
     return found
+
+
+def like(source: Any, value: Any) -> Any:
+    """A copy of a dict keeps its branch."""
+    if type(source) is Branch and type(value) is dict:
+        value = Branch(value)
+        value.origin = source.origin
+    return value
+
+
+def tags_of(value: Any) -> list[str]:
+    """The texts in the fields that usually name the type of a record."""
+    return [value[key] for key in TAGS if isinstance(value.get(key), str)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 from collections import deque
@@ -12,7 +13,7 @@ from typing import Any
 from pydantic import BaseModel, TypeAdapter
 
 from redbroker.schemas.declared import Declared
-from redbroker.schemas.named import Named, named
+from redbroker.schemas.named import Named, NamedFields, named
 
 __all__ = ["ClassNames", "with_names"]
 
@@ -58,7 +59,28 @@ class ClassNames:
 
 def with_names(value: Any, plain: Any) -> Any:
     """The plain form of a value, in which each part has the name of its class."""
-    return _mapped(value, plain, lambda each, part: named(part, type(each).__name__))
+    return _mapped(value, plain, _with_name)
+
+
+def _with_name(value: Any, plain: Any) -> Any:
+    kind: type = type(value)
+    if isinstance(found := named(plain, kind.__name__), NamedFields):
+        found.is_tagged = _is_tagged(kind)
+    return found
+
+
+@functools.lru_cache(1_024)
+def _is_tagged(kind: Any) -> bool:
+    """Whether a class has the tag of msgspec, or a field that is a `Literal`."""
+    if config := getattr(kind, "__struct_config__", None):
+        return config.tag is not None
+    fields = getattr(kind, "__pydantic_fields__", None)
+    types = (
+        [each.type for each in dataclasses.fields(kind)]
+        if fields is None
+        else [one.annotation for one in fields.values()]
+    )
+    return any(str(each).removeprefix("typing.").startswith("Literal[") for each in types)
 
 
 def _mapped(value: Any, plain: Any, change: Callable[[Any, Any], Any]) -> Any:
@@ -66,7 +88,7 @@ def _mapped(value: Any, plain: Any, change: Callable[[Any, Any], Any]) -> Any:
     if not isinstance(plain, dict | list):
         return change(value, plain) if isinstance(value, Enum) else plain
     pairs: Any = ()
-    if isinstance(value, BaseModel) or dataclasses.is_dataclass(value):
+    if isinstance(value, BaseModel) or dataclasses.is_dataclass(value) or hasattr(value, "__struct_fields__"):
         if getattr(value, "__pydantic_root_model__", False):
             return _mapped(getattr(value, "root", None), plain, change)
         plain = change(value, plain)
@@ -90,7 +112,7 @@ def _mapped(value: Any, plain: Any, change: Callable[[Any, Any], Any]) -> Any:
     for key, each in pairs:
         if (part := _mapped(each, plain[key], change)) is not plain[key]:
             if changed is plain:
-                changed = named(plain, plain.name, plain.others) if isinstance(plain, Named) else plain.copy()
+                changed = copy.copy(plain)
             changed[key] = part
     return changed
 
@@ -98,6 +120,8 @@ def _mapped(value: Any, plain: Any, change: Callable[[Any, Any], Any]) -> Any:
 @functools.lru_cache(1_024)
 def _names_of(kind: Any) -> dict[str, str]:
     """The names of the fields of a class, by each key that they can have in its plain form."""
+    if hasattr(kind, "__struct_fields__"):
+        return dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
     if (fields := getattr(kind, "__pydantic_fields__", None)) is None:
         return {each.name: each.name for each in dataclasses.fields(kind)}
     keys = ((key, name) for name, each in fields.items() for key in (each.serialization_alias, each.validation_alias))

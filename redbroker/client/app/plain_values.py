@@ -17,7 +17,7 @@ from redbroker.client.app.class_names import ClassNames, with_names
 from redbroker.client.differences import difference
 from redbroker.client.serializers import has_structs, serializer_for
 from redbroker.schemas.declared import Declared
-from redbroker.schemas.named import Named, named
+from redbroker.schemas.named import Named, like, named
 from redbroker.streams.serdes import Serde
 
 __all__ = ["Converter", "converter_for", "in_state_as_json"]
@@ -64,8 +64,8 @@ def converter_for(kind: Any) -> Converter:
     dump, validate = adapter.serializer.to_python, adapter.validator.validate_python
     names = ClassNames(adapter)
     return Converter(
-        lambda value: _plain(dump(value, by_alias=True, warnings=False, round_trip=True)),
-        lambda plain: validate(plain, strict=False, by_alias=True, by_name=True),
+        lambda value: _plain(like(value, dump(value, by_alias=True, warnings=False, round_trip=True))),
+        lambda plain: like(plain, validate(plain, strict=False, by_alias=True, by_name=True)),
         names.typed if names.has_classes else None,
         names.declared,
     )
@@ -76,7 +76,7 @@ def _plain(value: Any) -> Any:
     if isinstance(value, dict):
         if SIMPLE.issuperset(map(type, value.values())):
             return value
-        return {key: each if type(each) in SIMPLE else _plain(each) for key, each in value.items()}
+        return like(value, {key: each if type(each) in SIMPLE else _plain(each) for key, each in value.items()})
     if isinstance(value, list | tuple | set | frozenset):
         return [each if type(each) in SIMPLE else _plain(each) for each in value]
     return value.value if isinstance(value, Enum) else value
