@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from redbroker.schemas.avro_types import Type
-from redbroker.schemas.avro_units import time_reader
+from redbroker.schemas.avro_units import time_reader, warn_of_no_unit
 from redbroker.schemas.declared import Declared
 from redbroker.schemas.named import Branch, named, tags_of
 from redbroker.schemas.registry import library
@@ -66,6 +66,8 @@ class Resolution:
             self.one_sided.update([side] if side else ())
             if side != self._without or declared.times:
                 convert = _after(convert, read) if side == "ours" else read
+        elif declared.times and found.kind in ("int", "long", "float", "double"):
+            warn_of_no_unit()
         if self._with_names and others and found.full_name:
             return _after(convert, partial(named, name=found.name, others=others))
         if found.kind == "record" and ours.kind == "union" and any(_is_like(found, each) for each in ours.parts):

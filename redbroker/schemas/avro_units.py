@@ -10,7 +10,7 @@ from typing import Any
 
 from redbroker.schemas.avro_types import Type
 
-__all__ = ["time_reader"]
+__all__ = ["time_reader", "warn_of_no_unit"]
 
 log = logging.getLogger(__name__)
 
@@ -49,3 +49,12 @@ def _time(zero: Any, nanos: int, is_span: bool, count: int) -> Any:
 @functools.cache
 def _warn_once() -> None:
     log.warning("A time in Avro has nanoseconds, and is cut to microseconds. To keep them, declare a long and an int.")
+
+
+@functools.cache
+def warn_of_no_unit() -> None:
+    """Log it once. An error would stop the apps whose numbers have pydantic's unit."""
+    log.warning(
+        "A class declares a time for a number whose Avro schema has no unit. Pydantic takes it for seconds, or a large"
+        " one for milliseconds. Fix: add a logicalType to the app's schema, or declare an int."
+    )

@@ -10,6 +10,7 @@ import pytest
 from pydantic import AwareDatetime, BaseModel, BeforeValidator, Field
 
 from redbroker import Avro
+from redbroker.schemas.avro_units import warn_of_no_unit
 from tests.support.schemas import avro_bytes, logical, orders_with, record
 
 MILLIS, NANOS = logical("long", "timestamp-millis"), logical("long", "timestamp-nanos")
@@ -67,3 +68,9 @@ async def test_each_field_gets_what_it_declares(theirs: Any) -> None:
 async def test_a_default_has_the_unit_too() -> None:
     ours = record(id="long", at=(debezium("Timestamp"), 1000))
     assert (await read(make_dataclass("Row", [("at", datetime)]), record(id="long"), ours, {"id": 1})).at == SECOND
+
+
+async def test_the_log_says_if_no_schema_has_a_unit(caplog: pytest.LogCaptureFixture) -> None:
+    warn_of_no_unit.cache_clear()
+    assert await read(dict[str, datetime], record(at="long"), None, {"at": 1}) == {"at": SECOND}
+    assert "has no unit" in caplog.text
