@@ -93,6 +93,9 @@ class Input:
         """Add records that were read."""
         self._records.extend(records)
 
+    def ends_at(self, log_end: int) -> None:
+        """The log has no records from this offset on, also none beyond its high watermark. A failover can lose some."""
+
     def first_ms(self) -> int:
         """The time of the next record."""
         return self.time_ms(self._records[0])
@@ -189,7 +192,8 @@ class Inputs:
             return (only, only.take(most, math.inf)) if len(only) else None
         waiting = []
         for topic, each in self.by_topic.items():
-            if (each.repeats or not len(each)) and not self._at_end(topic):
+            # The high watermark can be lower than it was for the owner before, so `at_end` does not end the repetition.
+            if each.repeats or not (len(each) or self._at_end(topic)):
                 return None
             if len(each):
                 waiting.append((each.first_ms(), each.rank, each))

@@ -101,6 +101,9 @@ class SortedInput(Input):
         self._entries += entries
         self._entries.sort()
 
+    def ends_at(self, log_end: int) -> None:
+        self._repeated = min(self._repeated, log_end)
+
     def first_ms(self) -> int:
         return self._entries[0][0]
 
@@ -115,7 +118,6 @@ class SortedInput(Input):
 
     def take(self, most: int, until_ms: float) -> Sequence[ConsumerRecord]:
         entries = self._entries
-        self._repeated = min(self._repeated, self._end)  # a failover can lose the end of a log
         count = min(most, len(entries) if until_ms == math.inf else max(1, bisect_right(entries, (until_ms, math.inf))))
         taken = entries[:count]
         del entries[:count]

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from redbroker.engine.keys import TaskKeys
 from redbroker.engine.streams.stored_task import StateError, StateReads
+from redbroker.errors import KafkaError
 from redbroker.streams.ahead import Ahead
 from redbroker.streams.batch_size import BatchSize, TooManyResults, Turns
 from redbroker.streams.cache import CacheLimit
@@ -346,6 +347,12 @@ class Task:
         await self.commits.finish()
         if self.commits.can_trim:
             await self._store()
+        for name, source in self.inputs.by_topic.items():
+            if source.repeats and (topic := self.engine.topics.get(name)) is not None:
+                source.skip_to(self._read_to(name))  # retention may have deleted the records
+                [bounds] = await self.engine.log.bounds([(topic, self.partition)])
+                if not isinstance(bounds, KafkaError):
+                    source.ends_at(bounds.log_end_offset)
         with contextlib.suppress(TimeoutError):
             async with timeout(BLOCKED_S):
                 await self._arrived.wait()

@@ -8,6 +8,7 @@ from typing import Any
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from redbroker import RedBroker
 from redbroker.streams.inputs import Inputs
 from redbroker.streams.sorted_input import SortedInput
 from redbroker.streams.stream_time import StreamTime, with_time
@@ -26,7 +27,7 @@ class Reader:
         self.log, self.position, self.done = log, offset or 0, set(done)
         self.begun: Sequence[ConsumerRecord] = ()
         self.source, self.time = SortedInput(SOURCE, NONE, offset, order=order), StreamTime({}, internal=True)
-        self.inputs = Inputs([self.source], lambda topic: self.position == len(log), self.time, lambda: 1_000_000)
+        self.inputs = Inputs([self.source], lambda topic: True, self.time, lambda: 1_000_000)  # at any high watermark
 
     def read(self, most: int) -> None:
         if some := self.log[self.position : self.position + most]:
@@ -52,6 +53,7 @@ class Reader:
 
 @given(st.lists(st.integers(1, 9), min_size=1, max_size=12), st.lists(STEPS, max_size=30))
 @example([5, 7, 1], [("read", 2), ("take", 6), ("begin", 8), ("read", 1), ("commit", 1), ("restart", 1)])
+@example([5, 1], [("read", 2), ("take", 2), ("commit", 1), ("restart", 1), ("read", 1), ("take", 9)])
 def test_each_record_is_processed_once(times_ms: list[int], steps: list[tuple[str, int]]) -> None:
     log = [ConsumerRecord("t", 0, place, time_ms, None, b"") for place, time_ms in enumerate(times_ms)]
     committed: tuple[int | None, str, frozenset[int]] = None, "", frozenset()
@@ -113,3 +115,16 @@ def test_no_window_closes_while_one_of_its_records_waits_behind_a_later_one() ->
     task.take(9)
     task.time.held_ms = task.inputs.held_ms
     assert task.time.advance() == 5
+
+
+async def test_a_task_continues_if_a_failover_has_lost_records_that_it_had_read() -> None:
+    app = RedBroker(application_id="app")
+    app.stream("in", partitions=1).repartition().to("out")
+    async with app.test() as t:
+        assert app.streams is not None
+        [source] = [
+            each for task in app.streams.tasks.values() for each in task.inputs.by_topic.values() if each.source.awaited
+        ]
+        source._repeated = 5  # as after a commit with five records, which the log does not have
+        await t.send("in", 1, key="k")
+        assert await t.sent("out") == [b"1"]
