@@ -199,14 +199,14 @@ class SentJob(Generic[R]):
         self._queue, self._function = self._queue or job.queue, self._function or origin.function
         if job.cancel and job.value is None and not job.is_running:  # its process has stopped, and no other begins it
             job = job._replace(value=cancelled(self.id, self._queue))
-        if not origin.topic or job.value is not None:
+        if not origin.topic or (job.value is not None and not job.cancel):  # `_cancel` may have to be finished
             return job, origin, None
         topic = engine.topics.get(origin.topic)
         if topic is None or str(topic.id) != origin.topic_id:
             await engine.topics.reload()
             topic = engine.topics.get(origin.topic)
         if topic is None or str(topic.id) != origin.topic_id:
-            return job._replace(value=lost(self.id, job.queue)), origin, None
+            return job._replace(value=job.value or lost(self.id, job.queue)), origin, None
         place = Place(topic, origin.partition, self.id, origin.offset, origin.unique)
         self._awaited = self._awaited or AwaitedJob(self._running_app(), job.queue, place, is_new=True)
         return job, origin, place
@@ -250,15 +250,14 @@ class SentJob(Generic[R]):
         result = cancelled(self.id, self._queue)
         if await self._gone(job) is not None:
             return False
-        if not await engine.results.cancel(self.id, result):
+        if not await engine.results.cancel(self.id, result, topic=origin.topic or job.queue):
             return False
         if place is not None and place.offset < 0:  # this frees its memory, and its unique text
             key = place.unique or own_key(self.id)
             gone = await engine.delayed.cancel(place.topic, place.number, job.queue, key, id=new_id(), only=self.id)
             if gone is not None and (gone.batch or place.unique):  # no worker asks for its state any more
                 await engine.results.store(self.id, result, origin.keep_ms, cancelled=True)
-        # Last: while a replica is missing, this raises, and the steps before must not be left out.
-        return await engine.results.cancel(self.id, result, topic=origin.topic or job.queue)
+        return True
 
     def _decoded(self, stored: bytes) -> Any:
         queue = self._running_app().queues.get(self._queue)
