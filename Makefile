@@ -22,7 +22,7 @@ test: .venv/.compiled ## run all tests; ARGS="-k fetch": run some
 
 # Otherwise each of these processes would compile all tests. An error shows again when they run.
 .venv/.compiled: .venv/.test
-	@$(PY) -m pytest --collect-only >/dev/null 2>&1; touch $@
+	@echo "compiling the tests" >&2; $(PY) -m pytest --collect-only >/dev/null 2>&1; touch $@
 
 # Together, these tests use every dependency of users.
 LOWEST := $(addprefix tests/, \

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import collections
 import os
+import re
 import shutil
 from collections.abc import Iterator
 from typing import NoReturn, TypeVar
@@ -15,6 +16,7 @@ from typing import NoReturn, TypeVar
 import pytest
 
 SKIPPED = "Skipped: install "
+REQUIRED = re.compile("allows no skip; fix: install (.*)")
 T = TypeVar("T")
 
 
@@ -60,6 +62,9 @@ def pytest_sessionfinish(session: pytest.Session) -> Iterator[None]:
     if reporter := session.config.pluginmanager.get_plugin("terminalreporter"):
         reasons = (report.longrepr[2].partition("\n")[0] for report in reporter.stats.get("skipped", []))
         counts = collections.Counter(each.removeprefix(SKIPPED) for each in reasons if each.startswith(SKIPPED))
+        failures = [*reporter.stats.get("failed", []), *reporter.stats.get("error", [])]
+        if required := sorted({tool for each in failures for tool in REQUIRED.findall(str(each.longrepr))}):
+            reporter.write_line(f"REQUIRE_TOOLS=1, and tools are missing; fix: install {', '.join(required)}")
         if counts:
             tools = ", ".join(f"{tool} for {count}" for tool, count in sorted(counts.items()))
             reporter.write_line(f"{counts.total()} skipped for missing tools; fix: install {tools}")
