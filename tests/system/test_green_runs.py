@@ -80,7 +80,8 @@ def test_if_tools_are_required_a_missing_one_is_a_failure(
     monkeypatch.setenv("REQUIRE_TOOLS", "1")
     pytester.makepyfile(test_tools=TOOLS, test_whole_file=WHOLE_FILE)
     result = run(pytester, "--continue-on-collection-errors")
-    assert result.outlines[-1].startswith("1 failed, 1 passed, 1 skipped, 4 errors")
+    assert result.outlines[-2].startswith("1 failed, 1 passed, 1 skipped, 4 errors")
+    assert result.outlines[-1].endswith("fix: install a compiler, no-client, no-server, npm")
     result.stdout.fnmatch_lines(["*a tool is missing*fix: install npm", "the registry does not answer"])
 
 
