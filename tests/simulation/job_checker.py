@@ -11,7 +11,7 @@
 | cancelled-job-ran | a job began although it was cancelled before it was due |
 | doubled-key | two unfinished jobs have one `unique` text |
 | refused-key | a `unique` text was in use, although all its jobs had ended long before |
-| doubled-tick, no-tick | a schedule has two jobs for one time; or none at the end |
+| doubled-tick, no-tick | a schedule has two jobs for a time that Redis' clock showed once; or none at the end |
 """
 
 from __future__ import annotations
@@ -59,6 +59,7 @@ class JobChecker:
         self._verdict, self._jumps = verdict, Jumps()
         self._jobs: dict[str, Job] = {}
         self._ticks: dict[int, str] = {}
+        self._set_back: list[tuple[float, float]] = []  # the times in ms that the clock of Redis can show twice
         self._tick_at = self._end_at = 0.0
 
     def ids(self) -> dict[str, str]:
@@ -73,7 +74,10 @@ class JobChecker:
             self._jobs[value] = Job(at, op["delay_s"], op["key"])
         elif op["f"] == "tick":
             self._tick_at = at
-            self._expect(self._ticks.setdefault(op["time_ms"], op["id"]) == op["id"], "doubled-tick", op)
+            twice = any(first <= op["time_ms"] <= last for first, last in self._set_back)
+            self._expect(self._ticks.setdefault(op["time_ms"], op["id"]) == op["id"] or twice, "doubled-tick", op)
+        elif op["f"] == "clock":
+            self._set_back.append((op["to_ms"], op["from_ms"]))
         elif op["f"] == "settled":
             self._end_at = at
         elif value in self._jobs:

@@ -122,15 +122,22 @@ class Nemesis:
         """As after a sleep of the machine, or if its clock is corrected. They stay so."""
         by_s = self._dice.uniform(-JUMP_S / 4, self._dice.choice([JUMP_S, 5 * JUMP_S]))
         self._begin("jump-all-clocks", "all", seconds=by_s)
-        for each in (self._world, *self._world.machine.processes):
-            each.wall_s += by_s
+        self._world.wall_s += by_s
+        for each in self._world.machine.processes:
+            self._set_clock(each, by_s)
 
     async def _jump(self, name: str, process: Process, most_s: float) -> None:
         by_s = self._dice.uniform(-most_s, most_s)
         self._begin(name, process.name, seconds=by_s)
-        process.wall_s += by_s
+        self._set_clock(process, by_s)
         await self._hold()
-        process.wall_s -= by_s
+        self._set_clock(process, -by_s)
+
+    def _set_clock(self, process: Process, by_s: float) -> None:
+        if process is self._network.server:
+            from_ms = 1000 * (process.time() + process.wall_s)
+            self._history.add("clock", "info", from_ms=from_ms, to_ms=from_ms + 1000 * by_s)
+        process.wall_s += by_s
 
     # --- Redis ---------------------------------------------------------------------------------------------------
 

@@ -57,6 +57,9 @@ HISTORIES: list[tuple[str | None, Ops]] = [
     ("doubled-key", sent(1, key="k") + sent(2, "b", key="k") + succeeded(3) + succeeded(3, "b")),
     ("refused-key", sent(1, key="k") + succeeded(2) + sent(200, "b", "fail", key="k")),
     ("doubled-tick", [op(1, "tick", time_ms=2), op(1, "tick", time_ms=2, id="other")]),
+    (None, [op(1, "tick", time_ms=2), op(2, "clock", from_ms=3, to_ms=1), op(3, "tick", time_ms=2, id="other")]),
+    ("doubled-tick", [op(1, "tick", time_ms=2), op(2, "clock", from_ms=9, to_ms=3), op(3, "tick", time_ms=2, id="b")]),
+    ("doubled-tick", [op(1, "tick", time_ms=2), op(2, "clock", from_ms=1, to_ms=3), op(3, "tick", time_ms=2, id="b")]),
     ("no-tick", [*sent(1), *succeeded(2), op(400, "settled", value="")]),
 ]
 

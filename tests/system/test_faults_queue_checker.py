@@ -153,6 +153,16 @@ CASES: dict[str, tuple[str, Ops]] = {
     "a valid lock does not count": (
         "refused-job", in_order(acquired("ann", 1), said("accept", "ann", 2, answer="fail"), final()),
     ),
+    "a valid lock does not count while the connections of another member break": (
+        "refused-job",
+        in_order(fault("break-connections", 0, 5, "bob"), acquired("ann", 1), said("accept", "ann", 2, answer="fail"),
+                 final()),
+    ),
+    "a valid lock does not count long after its connections broke": (
+        "refused-job",
+        in_order(fault("break-connections", 0, 1, "ann"), acquired("ann", 9), said("accept", "ann", 10, answer="fail"),
+                 final()),
+    ),
     "a valid lock does not count, and the member has released the job before": (
         "refused-job",
         in_order(acquired("ann", 1), said("release", "ann", 2), acquired("ann", 3, attempts=2),

@@ -9,7 +9,7 @@
 | early-job, late-job | a member got a delayed job before its time, or much later without a fault | never |
 | shared-job | a member got a job while another one had it locked | if a failover can have lost the lock |
 | attempts-back | a later delivery of a job has no higher number | if a failover can have lost the first one |
-| refused-job | a member could not acknowledge a job that it had locked | if a failover can have lost the lock |
+| refused-job | a member could not acknowledge a job that it had locked | the same, or if it was sent twice |
 | needless-letter | a dead letter of an accepted job, or of one with attempts left | after such a failover |
 | doubled-key, refused-key | two jobs with one unique key at once; or none, but the key was not free | never |
 
@@ -43,6 +43,8 @@ HARMLESS = (
     "update-app", "restore-app", "late-replies", "lose-replies", "break-connections", "jump-clock", "fill-memory",
 )  # fmt: skip
 """Faults that lose no locks."""
+REPEATING = ("break-connections", "lose-replies")
+"""After these faults, an acknowledgement of their target can run twice. The second one is refused."""
 WORKER = "worker"
 BEFORE_S, AFTER_S = 2.0, 3.0
 """How long before its line, and after the repair, a fault can have effects."""
@@ -134,6 +136,7 @@ class QueueChecker:
         """Members that got jobs after the last fault, or had left before."""
         self._late_deliveries = 0
         self._jumps = Jumps()
+        self._repeating: list[list[Any]] = []
 
     def add(self, op: dict[str, Any]) -> None:
         """Remember an operation."""
@@ -165,7 +168,7 @@ class QueueChecker:
             case "fault", "invoke":
                 self._broken(op)
             case "healed", _:
-                for each in (*self._disturbed, *self._faults):
+                for each in (*self._disturbed, *self._faults, *self._repeating):
                     each[1] = min(each[1], op["at"] + AFTER_S)
             case "quiet", _:
                 self._quiet = op["at"]
@@ -178,6 +181,8 @@ class QueueChecker:
             self._faults.append([op["at"] - BEFORE_S, ENDLESS])
         if op["name"] not in HARMLESS:
             self._disturbed.append([op["at"] - BEFORE_S, ENDLESS, op["name"], op["target"]])
+        if op["name"] in REPEATING:
+            self._repeating.append([op["at"], ENDLESS, op["target"]])
         if op["name"] == "kill-member":
             for job in self._jobs.values():
                 for each in job.deliveries:
@@ -223,7 +228,8 @@ class QueueChecker:
                 again = any(each.asked <= op["at"] and each.answered > delivery.began for each in own)
                 refused.append(op["at"] < delivery.lock_end and not again)
         if refused and all(refused):
-            fatal = not self._may_lose_locks(by, op["at"] - LATE_S, op["at"])
+            repeated = any(target == by and op["at"] < end + AFTER_S for _, end, target in self._repeating)
+            fatal = not (repeated or self._may_lose_locks(by, op["at"] - LATE_S, op["at"]))
             self._verdict.add("refused-job", fatal, f"{by} in {op['log']}: {kind} {op['jobs'][:5]} at {op['at']}")
 
     def _may_lose_locks(self, by: str, since: float, until: float) -> bool:

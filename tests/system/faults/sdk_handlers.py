@@ -17,7 +17,7 @@ from tests.system.faults.sdk_clients import sdk_writes
 
 POISON_EVERY = 50
 """Each such record fails at every attempt."""
-SLOW_RECORDS = 20
+SLOW_RECORDS = 8
 """Some calls last until up to so many more records were sent. So handlers run when a fault begins."""
 IDLE_S = 5.0
 """After this time without a record, all are handled."""
