@@ -29,6 +29,7 @@ def test_members_join_leave_crash_and_return(group_cluster: Cluster, topic: str,
 
 
 @pytest.mark.parametrize("each_storage", ["embedded", pytest.param(CLUSTER, marks=pytest.mark.long)], indirect=True)
+@pytest.mark.real_time("kafkajs ends for good if it misses its short session")
 def test_members_of_kafkajs_join_leave_crash_and_return(group_cluster: Cluster, topic: str) -> None:
     found = fetched(node_modules(), "npm")
     members_come_and_go(group_cluster, "kafkajs", topic, node_modules=found)

@@ -283,6 +283,7 @@ class SlowHandshake:
     def abort(self) -> None: ...
 
 
+@pytest.mark.real_time("a step of 50 ms must take less than 70 ms")
 async def test_a_handshake_waits_only_if_others_have_just_used_the_time() -> None:
     shaking, client = handshakes.Handshakes(Metrics(), Audit(), lambda host: 10), SlowHandshake()
     shaking.begin(client)
