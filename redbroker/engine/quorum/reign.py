@@ -35,6 +35,7 @@ class VoterConnections:
     def __init__(self, access: Access) -> None:
         self._access = access
         self._open: dict[str, Connection] = {}
+        self._is_closed = False
         self.errors: dict[str, str] = {}
         """The last error of each voter that did not reply as it should."""
 
@@ -51,15 +52,23 @@ class VoterConnections:
         return reply
 
     async def _ask(self, voter: str, command: Sequence[Argument]) -> Any:
-        connection = self._open.get(voter)
-        if connection is None or connection.closed.is_set():
+        if not self._is_open(voter):
             connection = await open_connection(read_address(voter), self._access, timeout_s=REPLY_S)
-            self._open[voter] = connection
-        (reply,) = await connection.request(command, timeout_s=REPLY_S)
+            if self._is_closed or self._is_open(voter):  # no call waits for a slow voter, so several can connect to it
+                connection.abort(ConnectionError("not needed"))
+            else:
+                self._open[voter] = connection
+        if self._is_closed:
+            raise ConnectionError("done")
+        (reply,) = await self._open[voter].request(command, timeout_s=REPLY_S)
         return reply
+
+    def _is_open(self, voter: str) -> bool:
+        return voter in self._open and not self._open[voter].closed.is_set()
 
     def close(self) -> None:
         """Close all connections."""
+        self._is_closed = True
         for connection in self._open.values():
             connection.abort(ConnectionError("done"))
 

@@ -12,8 +12,10 @@ import pytest
 from redbroker.engine.quorum.reign import Reign, VoterConnections, _running, claim
 from redbroker.engine.quorum.voter_file import VoterFile
 from redbroker.engine.quorum.voter_server import VoterServer
+from redbroker.engine.redis.connection import Connection, open_connection
 from redbroker.engine.redis.target import Access
 from redbroker.machines.quorum.state import QuorumState, Shard
+from tests.support.servers import Server
 from tests.support.waiting import until
 
 STATE = QuorumState("c1", {1: "1", 2: "2", 3: "3"}, (Shard("d:1", ("d:1",), {"d:1": "run"}),))
@@ -90,3 +92,27 @@ async def test_a_heartbeat_has_the_state_only_for_a_voter_that_may_lack_it(voter
     voters.late = 1
     assert await reign.change(lambda state: state.with_event(1, "one more"))
     assert await heartbeat() == ["", "", reign.state.to_json()]
+
+
+@pytest.mark.parametrize("closes_early", [False, True])
+async def test_calls_that_connect_at_the_same_time_leave_no_connection(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, closes_early: bool
+) -> None:
+    """Otherwise a command fails when its event loop ends."""
+    opened: list[Connection] = []
+
+    async def noted(*arguments: Any, **options: Any) -> Connection:
+        opened.append(connection := await open_connection(*arguments, **options))
+        return connection
+
+    monkeypatch.setattr("redbroker.engine.quorum.reign.open_connection", noted)
+    monkeypatch.setattr("redbroker.engine.quorum.reign.REPLY_S", 30)
+    voters = VoterConnections(Access())
+    calls = asyncio.gather(*(voters.ask(valkey.address, "PING") for _ in range(2)))
+    await asyncio.sleep(0)
+    if closes_early:
+        voters.close()
+    assert await calls == [None if closes_early else b"PONG"] * 2
+    voters.close()
+    assert len(opened) == 2
+    await until(lambda: all(each.closed.is_set() for each in opened), 5)
