@@ -401,6 +401,7 @@ async def worker_process(
 
 @pytest.mark.system
 @pytest.mark.real_time("a job must begin within 0.2 s after it was locked")
+@pytest.mark.usefixtures("new_python")
 async def test_jobs_of_killed_processes_run_again_after_their_lock(valkey: Server) -> None:
     """No job is lost, and none runs twice but after its lock has ended."""
     jobs, lock_s = 400, 2.0
