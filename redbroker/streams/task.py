@@ -241,6 +241,8 @@ class Task:
         """Add records that were read. Returns False if the task has enough for now."""
         source = self.inputs.by_topic[topic]
         source.add(records)
+        if source.source.awaited:  # in the order of time, the last record can have an epoch that ends before the offset
+            self._epochs[topic] = records[-1].leader_epoch
         self._nbytes[topic] = self._nbytes.get(topic, 0) + sum(map(len, filter(None, map(VALUE, records))))
         self.time.arrived(self._clock.now_ms())
         self._arrived.set()
@@ -431,7 +433,8 @@ class Task:
             await self._fail(source, record, failure)
         for source, records in runs:  # the next commit stores that they are processed
             source.done(records)
-            self._epochs[source.source.topic] = records[-1].leader_epoch
+            if not source.source.awaited:
+                self._epochs[source.source.topic] = records[-1].leader_epoch
         self._accept()
 
     async def _process_once(self, runs: Sequence[Run]) -> None:

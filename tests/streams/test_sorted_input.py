@@ -14,6 +14,7 @@ from redbroker.streams.sorted_input import SortedInput
 from redbroker.streams.stream_time import StreamTime, with_time
 from redbroker.streams.topology import Source
 from redbroker.types import ConsumerRecord
+from tests.support.waiting import until
 
 NONE: Any = None
 SOURCE = Source("t", NONE, NONE, NONE, internal=True, awaited=True)
@@ -128,3 +129,22 @@ async def test_a_task_continues_if_a_failover_has_lost_records_that_it_had_read(
         source._repeated = 5  # as after a commit with five records, which the log does not have
         await t.send("in", 1, key="k")
         assert await t.sent("out") == [b"1"]
+
+
+async def test_the_stored_epoch_is_not_that_of_a_record_which_was_sorted_last() -> None:
+    """The next owner would take its end for a truncation, and process the records after it again."""
+    app = RedBroker(application_id="app")
+    app.stream("in", partitions=1).repartition().to("out")
+    async with app.test() as t:
+        assert app.streams is not None
+        [task] = [each for each in app.streams.tasks.values() if each.awaited]
+        [topic] = task.awaited
+        task.time.limit_ms = 100
+        task.add(
+            topic,
+            [ConsumerRecord(topic, 0, 0, 9, None, b"1", (), 1), ConsumerRecord(topic, 0, 1, 5, None, b"2", (), 2)],
+        )
+        await until(lambda: topic in task.commits.positions)
+        assert task.commits.positions[topic] == (2, 2)
+        await task.commits.finish()
+        assert await t.sent("out") == [b"2", b"1"]
