@@ -100,8 +100,11 @@ class Drawing:
             most = {"date": 700_000, "": 2**31 if kind == "int" else 2**63}.get(logical, 6 * 10**13)
             number = random.choice([-most, most - 1, 0, random.randrange(-most, most), random.randrange(-70, 70)])
             return number % 86_400_000 if logical.startswith("time-") else number
+        if kind == "bytes" and logical:  # a decimal, in the fewest bytes, as Java writes it
+            number = int.from_bytes(random.randbytes(random.randrange(1, 5)), signed=True)
+            return number.to_bytes(max(number, ~number).bit_length() // 8 + 1, signed=True).decode("latin-1")
         if kind in ("bytes", "fixed"):
-            return random.randbytes(schema.get("size") or random.randrange(bool(logical), 5)).decode("latin-1")
+            return random.randbytes(schema.get("size") or random.randrange(5)).decode("latin-1")
         choices: dict[str, Any] = {
             "null": [None], "boolean": [True, False], "float": [0.5, -1024.0, 0.0], "double": [0.1, -1e300, 3.0],
             "string": [str(UUID(int=random.getrandbits(128)))] if logical else ["", "A", "größer 😀", "\0\n"],
