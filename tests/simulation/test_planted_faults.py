@@ -50,7 +50,7 @@ FAULTS = {
         "queues", "engine/lua/acknowledge.lua", "to < offset or holder ~= owner or", "to < offset or"
     ),
     "a delayed job that is sent again is stored again": Planted(
-        "queues", "engine/lua/delay.lua", "if is_done(delayed, id) then return id end", ""
+        "queues", "engine/lua/delay.lua", "if is_done(delayed, id) then", "if false then"
     ),
     "a commit of a stream task that is sent again runs again": Planted(
         "streams", "engine/lua/commit_task.lua", "if tonumber(stored) == number then return 0 end", ""

@@ -9,9 +9,12 @@
 -- KEYS     shares held delayed delayed_batches unique
 -- ARGV     group unique_key id only
 -- RETURNS  cancelled record batch
--- USES     clock share_ranges delayed
+-- USES     clock share_ranges delayed write_for_wait
 
-if is_done(delayed, id) then return {1, '', ''} end
+if is_done(delayed, id) then
+  write_for_wait(unique)
+  return {1, '', ''}
+end
 local record, offset = string.match(redis.call('HGET', unique, unique_key) or '', '^(%S+) (%-?%d+)')
 if not record or (only ~= '' and record ~= only) then return {0, '', ''} end
 

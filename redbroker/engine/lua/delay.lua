@@ -12,13 +12,16 @@
 -- ARGV     topic_id group id due_ms:int delay_ms:int unique_key batch
 -- RETURNS  id
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock share_ranges delayed
+-- USES     wrong_topic clock share_ranges delayed write_for_wait
 
 local SAMPLES = 5 -- each call looks at so many unique keys, and deletes those that are free
 
 local topic, local_start, first_offset = unpack(redis.call('HMGET', state, 'id', 'start', 'first'))
 if topic ~= topic_id then return wrong_topic(topic) end
-if is_done(delayed, id) then return id end
+if is_done(delayed, id) then
+  write_for_wait(unique)
+  return id
+end
 if due_ms == 0 then due_ms = clock() + delay_ms end
 
 local function is_free(offset)
@@ -27,7 +30,10 @@ end
 
 if unique_key ~= '' then
   local other, offset = string.match(redis.call('HGET', unique, unique_key) or '', '^(%S+) (%-?%d+)')
-  if other and (other == id or not is_free(tonumber(offset))) then return other end
+  if other and (other == id or not is_free(tonumber(offset))) then
+    write_for_wait(unique)
+    return other
+  end
   local some = redis.call('HRANDFIELD', unique, SAMPLES, 'WITHVALUES')
   for i = 1, #some, 2 do
     if is_free(tonumber(string.match(some[i + 1], '^%S+ (%-?%d+)'))) then redis.call('HDEL', unique, some[i]) end

@@ -11,11 +11,14 @@
 -- ARGV     topic_id name seen value id batch
 -- RETURNS  done
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock share_ranges delayed
+-- USES     wrong_topic clock share_ranges delayed write_for_wait
 
 local topic = redis.call('HGET', state, 'id')
 if topic ~= topic_id then return wrong_topic(topic) end
-if value == '' and is_done(delayed, id) then return 1 end
+if value == '' and is_done(delayed, id) then
+  write_for_wait(schedules)
+  return 1
+end
 local before = redis.call('HGET', schedules, name) or ''
 if seen ~= 'any' and before ~= seen then return 0 end
 if value == '' then

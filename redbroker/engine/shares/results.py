@@ -90,7 +90,7 @@ class Results:
     async def store(
         self, job_id: str, value: bytes, keep_ms: int = TTL_MS, *, cancelled: bool = False, topic: str = ""
     ) -> None:
-        """Store a result. A later one replaces it."""
+        """Store a result. A later one replaces it, but no error replaces a success."""
         await self._write(job_id, topic, "store_result", value, keep_ms, int(cancelled))
 
     async def cancel(self, job_id: str, if_cancelled: bytes, *, topic: str = "") -> bool:

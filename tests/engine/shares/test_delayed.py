@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -276,3 +277,16 @@ async def test_a_full_redis_takes_no_new_records_but_lets_members_work(valkey: S
             assert (await engine.shares.of(topic, 0, GROUP).describe()).in_flight == 0
         finally:
             valkey.command("CONFIG", "SET", "maxmemory", "0")
+
+
+async def test_a_repeated_call_writes_so_that_wait_covers_the_first_one(valkey: Server) -> None:
+    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+        topic, batch = await engine.topics.ensure("jobs", 1), build_batch([(0, 0, None, b"x", ())])
+        add = partial(engine.delayed.add, topic, 0, "jobs", batch, 1 << 42, id=new_id(), unique="u")
+        cancel = partial(engine.delayed.cancel, topic, 0, "jobs", "u", id=new_id())
+        await add()
+        for call in (add, cancel, cancel, add):
+            before = int(valkey.info("rdb_changes_since_last_save"))
+            await call()
+            assert int(valkey.info("rdb_changes_since_last_save")) > before
+        assert await engine.delayed.count(topic, 0) == 0

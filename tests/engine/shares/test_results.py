@@ -48,3 +48,9 @@ async def test_what_a_failover_must_not_undo_waits_for_the_copies_of_its_queue()
             assert await results.cancel("j1", b"!", topic="quick")
             assert master.info("master_repl_offset") != before  # a repeated call writes, so WAIT covers it
             replica.cont()
+
+
+async def test_a_late_attempt_that_fails_does_not_replace_a_success(engine: Engine) -> None:
+    for value in (b"!first", b"=1", b"!late"):
+        await engine.results.store("j1", value)
+    assert await engine.results.wait("j1", 0) == b"=1"
