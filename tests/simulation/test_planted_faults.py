@@ -11,7 +11,7 @@ import pytest
 
 from tests.simulation.test_runs import ROOT, simulated
 
-RUNS = 12
+RUNS = 24
 COPY = "send_copy(self._sender_of(record), topic, record, headers, self._name(record))"
 
 
