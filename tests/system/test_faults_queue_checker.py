@@ -345,6 +345,28 @@ def test_a_late_acceptance_is_not_excused_if_the_other_member_has_not_finished(c
     assert "revived-job" in check(accepted_late(by, NOT_FINISHED[case])).fatal()
 
 
+def overtaken(*parts: Ops) -> Ops:
+    """A second member gets a job. Long after that, the first one accepts it."""
+    taken = [acquired("ann", 1), acquired("cai", 10, attempts=2)]
+    return [*OPEN, *in_order(taken, *parts, said("accept", "ann", 30), final())]
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [
+        [fault("kill-master", 1, 2)],
+        [fault("kill-master", 15, 20)],
+        [fault("kill-master", 9, 12), said("renew", "cai", 11, attempts=2)],
+        [fault("kill-worker", 9, 12)],
+        [fault("pause-member", 9, 12, "cai")],
+    ],
+    ids=["earlier failover", "later failover", "confirmed lock", "killed worker", "paused member"],
+)
+def test_the_first_member_keeps_a_job_only_if_a_failover_has_lost_the_second_delivery(parts: list[Ops]) -> None:
+    assert "revived-job" in check(overtaken(*parts)).fatal()
+    assert check(overtaken(fault("kill-master", 9, 12))).valid
+
+
 @pytest.mark.parametrize("by", ["ann", "cai"])
 @pytest.mark.parametrize("answer", ["ok", "info", None])
 @pytest.mark.parametrize("kind", ["accept", "reject"])

@@ -289,10 +289,14 @@ async def test_a_resting_shard_is_left_alone_until_its_master_is_killed() -> Non
 async def test_a_rest_does_not_count_as_silence(hanging: int) -> None:
     async with a_resting_shard(late_s=2.0) as (servers, keeper):
         observer = keeper._observers[servers[hanging].address]
-        before = observer.seen(2.0)
-        await until(lambda: observer.seen(2.0) is not before)
         clock = asyncio.get_running_loop().time
-        looked_s = (clock() + EARLY_S) // 0.5 * 0.5
+        async with asyncio.timeout(60):
+            while True:  # until the server hangs soon after a look, with all that the master had at this look
+                before, looked_s = observer.seen(2.0), ((clock() + EARLY_S) // 0.5 + 1) * 0.5
+                await until(lambda before=before: observer.seen(2.0) is not before)
+                servers[0].commands(("SET", "new", 1), ("WAIT", 2, 4_000))
+                if keeper._rests and looked_s - EARLY_S <= clock() < looked_s + 0.2:
+                    break
         servers[hanging].stop()
         await until(lambda: not keeper._rests)
         await until(lambda: servers[hanging].address not in keeper._shard.in_sync)

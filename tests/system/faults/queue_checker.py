@@ -242,6 +242,12 @@ class QueueChecker:
             for begin, end, name, target in self._disturbed
         )
 
+    def _master_fails(self, at: float) -> bool:
+        """Whether a failover can have lost a delivery of that time. Then the member before it still has the job."""
+        return any(
+            begin < at < end and name != "pause-member" and WORKER not in name for begin, end, name, _ in self._disturbed
+        )
+
     # --- the passes ------------------------------------------------------------------------------------------
 
     def check(self, final: Mapping[str, FinalLog]) -> None:
@@ -284,7 +290,8 @@ class QueueChecker:
             attempts = max(each.attempts for each in job.deliveries if each.by == by and each.began <= confirmed)
             for each in job.deliveries:
                 if each.began > confirmed or (each.by != by and each.attempts > attempts):
-                    fatal = each.held or not self._may_lose_locks(each.by, confirmed, each.at)
+                    lost = self._may_lose_locks(each.by, confirmed, each.at) or self._master_fails(each.at)
+                    fatal = each.held or not lost
                     self._verdict.add("revived-job", fatal, f"{place}: {by} finished it until {confirmed}, then {each}")
         for attempts in job.letters:
             tried = len(job.deliveries) >= ATTEMPTS - 1  # a member may have died before it wrote one down
