@@ -169,7 +169,7 @@ def members_come_and_go(cluster: Cluster, client: str, topic: str, **config: Any
     with a_scene(cluster, client, topic, **config) as scene:
         first = scene.join()
         scene.settled(first)
-        second, third = scene.join(), scene.join()
+        second, third = scene.join(session_timeout_ms=SESSION_MS, will_crash=True), scene.join()
         scene.settled(first, second, third)
         third.leave()
         scene.settled(first, second)

@@ -29,10 +29,10 @@ def test_members_join_leave_crash_and_return(group_cluster: Cluster, topic: str,
 
 
 @pytest.mark.parametrize("each_storage", ["embedded", pytest.param(CLUSTER, marks=pytest.mark.long)], indirect=True)
-@pytest.mark.real_time("kafkajs ends for good if it misses its short session")
 def test_members_of_kafkajs_join_leave_crash_and_return(group_cluster: Cluster, topic: str) -> None:
+    """kafkajs ends if a commit finds its session expired. So only the member that will crash has a short one."""
     found = fetched(node_modules(), "npm")
-    members_come_and_go(group_cluster, "kafkajs", topic, node_modules=found)
+    members_come_and_go(group_cluster, "kafkajs", topic, node_modules=found, session_timeout_ms=25_000)
 
 
 def test_cooperative_members_keep_their_partitions_during_a_rebalance(cluster: Cluster, topic: str) -> None:

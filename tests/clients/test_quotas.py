@@ -17,7 +17,8 @@ from tests.support.servers import Server, wait_until
 
 RATE = 2_000_000
 VALUE = bytes(10_000)
-RATES = pytest.mark.real_time("a real client must reach a number of bytes per second")
+ATTEMPTS = 4
+"""A rate is measured again if the machine has stalled meanwhile. A wrong quota is wrong each time."""
 
 
 @pytest.fixture(scope="module")
@@ -95,32 +96,43 @@ def leaders(cluster: Cluster) -> list[list[int]]:
     return list(by_worker.values())
 
 
-@RATES
 def test_the_quota_holds_on_three_workers_and_moves_with_the_load(three: Cluster) -> None:
     first, second, *_ = leaders(three)
     load = Load(three, "limited")
     load.partitions = list(range(12))
     with load:
         time.sleep(5)
-        assert 0.8 < load.share(3) < 1.15, "on three workers"
-        load.partitions = first
-        time.sleep(3.5)
-        load.partitions = second
-        time.sleep(3.5)
-        assert 0.8 < load.share(2.5) < 1.15, "on one worker"
-        assert 0.85 < load.share(7) < 1.1, "while the load moves"
+        wait_until(lambda: 0.8 < load.share(3) < 1.15, 3 * ATTEMPTS, what="the quota on three workers")
+        for _ in range(ATTEMPTS):
+            load.partitions = first
+            time.sleep(3.5)
+            load.partitions = second
+            time.sleep(3.5)
+            on_one_worker, while_it_moves = load.share(2.5), load.share(7)
+            if 0.8 < on_one_worker < 1.15 and 0.85 < while_it_moves < 1.1:
+                return
+            load.partitions = list(range(12))
+            time.sleep(3)
+        pytest.fail(f"shares of the quota: {on_one_worker=}, {while_it_moves=}")
 
 
-@RATES
 def test_a_consumer_gets_its_quota(three: Cluster) -> None:
     """A response can contain the quota of one second."""
     producer = Producer({"bootstrap.servers": three.bootstrap, "client.id": "free", "linger.ms": 5})
     for number in range(8 * RATE // len(VALUE)):
         producer.produce("load", VALUE, partition=number % 12)
     assert producer.flush(20) == 0
+    for _ in range(ATTEMPTS):
+        if 2 < (received := quotas_in_three_seconds(three)) < (3 + 1) * 1.05:
+            return
+    pytest.fail(f"it received the quota of {received} s in 3 s")
+
+
+def quotas_in_three_seconds(cluster: Cluster) -> float:
+    """Consume for 5 s. Return the bytes of the last 3 s, in quotas of a second."""
     consumer = Consumer({
-        "bootstrap.servers": three.bootstrap, "client.id": "limited", "group.id": "g", "auto.offset.reset": "earliest",
-        "fetch.wait.max.ms": 50,
+        "bootstrap.servers": cluster.bootstrap, "client.id": "limited", "group.id": "g",
+        "auto.offset.reset": "earliest", "fetch.wait.max.ms": 50,
     })  # fmt: skip
     consumer.assign([TopicPartition("load", partition, 0) for partition in range(12)])
     sizes: list[tuple[float, int]] = []
@@ -128,10 +140,9 @@ def test_a_consumer_gets_its_quota(three: Cluster) -> None:
     while time.monotonic() < end_s:
         sizes += [(time.monotonic(), len(each.value())) for each in consumer.consume(100, 0.1)]
     consumer.close()
-    assert 2 < sum(size for at_s, size in sizes if at_s > end_s - 3) / RATE < (3 + 1) * 1.05
+    return sum(size for at_s, size in sizes if at_s > end_s - 3) / RATE
 
 
-@RATES
 def test_another_client_is_not_limited(three: Cluster) -> None:
     load = Load(three, "free")
     load.partitions = list(range(12))

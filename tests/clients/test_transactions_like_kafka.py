@@ -17,7 +17,6 @@ from tests.support.worker_process import WorkerProcess
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.real_time("a real worker must answer a scene before its transaction of 2 s times out")
 def test_a_worker_answers_as_kafka_does() -> None:
     """One test, because the scenes wait for time-outs at the same time."""
     with Server() as storage, WorkerProcess(storage.unix_url, group_initial_rebalance_delay_ms="0") as worker:

@@ -21,6 +21,14 @@ async function main() {
   consumer.on(consumer.events.GROUP_JOIN, ({ payload }) => {
     write({ assigned: (payload.memberAssignment[config.topic] || []).slice().sort((a, b) => a - b) });
   });
+  consumer.on(consumer.events.CRASH, ({ payload }) => {
+    // On a busy machine, a short session can expire. Other clients then join again by themselves.
+    if (config.will_crash && !payload.restart && /not aware of this member/.test(payload.error.message)) {
+      write({ assigned: [] });
+      main().catch(fail);
+    }
+  });
+  process.stdin.removeAllListeners("data");
   process.stdin.once("data", async () => {
     await consumer.disconnect();
     write({ left: true });
@@ -50,7 +58,9 @@ async function main() {
   });
 }
 
-main().catch((error) => {
+function fail(error) {
   console.error(error);
   process.exit(1);
-});
+}
+
+main().catch(fail);

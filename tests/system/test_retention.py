@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
 from examples.processes import Process, stop_all
 from redbroker.config import Settings
@@ -194,12 +195,11 @@ async def test_compaction_survives_a_killed_master(cluster: Cluster) -> None:
                 await asyncio.sleep(0.05)
 
 
-@pytest.mark.real_time("a real producer must fill Redis faster than records expire")
 async def test_producers_faster_than_retention_are_slowed_down_without_errors(often: None) -> None:
     """More data than fits into Redis: no record fails, and memory stays bounded."""
     with Server("--maxmemory", "40mb") as small:
         async with Engine.open(Settings(storage_url=small.url)) as engine:
-            await engine.topics.create("flood", 2, {"retention.ms": "1500"})
+            await engine.topics.create("flood", 2, {"retention.ms": "600000"})
         with running_workers(small.url, 1) as [worker]:
             throttled, failed, most = await asyncio.to_thread(flood, worker.address, small)
     assert not failed
@@ -208,16 +208,24 @@ async def test_producers_faster_than_retention_are_slowed_down_without_errors(of
 
 
 def flood(address: str, small: Server) -> tuple[list[float], list[str], int]:
-    """Send 200 MB as fast as possible. Returns throttle times in seconds, errors, and the maximum memory in use."""
+    """Send 200 MB as fast as possible. Returns throttle times in seconds, errors, and the maximum memory in use.
+
+    Records only begin to expire after the first throttle. So the producer is faster than retention on any machine.
+    """
     throttled: list[float] = []
     failed: list[str] = []
     producer = Producer(
         {"bootstrap.servers": address, "enable.idempotence": True, "message.timeout.ms": 60_000, "linger.ms": 5,
          "queue.buffering.max.kbytes": 8_192, "throttle_cb": lambda event: throttled.append(event.throttle_time)}
     )  # fmt: skip
-    most = 0
+    admin, most, expiring = AdminClient({"bootstrap.servers": address}), 0, False
     for number in range(10_000):
         while True:
+            if throttled and not expiring:
+                entry = ConfigEntry("retention.ms", "1500", incremental_operation=AlterConfigOpType.SET)
+                topic = ConfigResource("topic", "flood", incremental_configs=[entry])
+                admin.incremental_alter_configs([topic])[topic].result(30)
+                expiring = True
             try:
                 producer.produce(
                     "flood", os.urandom(20_000), on_delivery=lambda e, _: failed.append(str(e)) if e else None

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
@@ -34,6 +35,10 @@ IDS: dict[str, dict[str, Any]] = {
 PARTITIONS = 4
 SHORT_MS = 2_000
 """The time-out of transactions that shall end by it."""
+
+
+class TooLate(AssertionError):
+    """A write failed after so long that a short transaction may have timed out before it, as on a busy machine."""
 
 
 class Stage:
@@ -64,6 +69,13 @@ class Stage:
 
     async def in_state(self, state: str, protocol: int = 1, topic: str = "") -> Producer:
         """Return a producer whose transactional id is in this state. Transactions contain one record."""
+        if state == "timed out":
+            for _ in range(2):
+                with contextlib.suppress(TooLate):
+                    return await self._in_state(state, protocol, topic)
+        return await self._in_state(state, protocol, topic)
+
+    async def _in_state(self, state: str, protocol: int, topic: str) -> Producer:
         producer = self.producer(protocol, topic)
         for _ in range(3):  # so that lower epochs exist
             await producer.init(timeout_ms=SHORT_MS if state == "timed out" else 60_000)
@@ -72,7 +84,13 @@ class Stage:
         if state == "timed out" and protocol == 1:
             await producer.add()  # under load, the time might not suffice for a second request
         elif state not in ("Empty", "resumed"):
-            await producer.write()
+            began_s = time.monotonic()
+            try:
+                await producer.write()
+            except AssertionError as error:
+                if time.monotonic() - began_s > SHORT_MS / 1000:
+                    raise TooLate(*error.args) from error
+                raise
         if state in ("committed", "aborted"):
             await producer.end(state == "committed")
         elif state == "timed out":

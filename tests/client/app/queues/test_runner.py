@@ -375,7 +375,7 @@ class WorkerProcess:
             if not line.endswith(b"\n"):
                 break  # the process was killed while it printed
             word, number, attempt = line.decode().split()
-            self.lines.append((word, int(number), int(attempt), time.monotonic()))
+            self.lines.append((word, int(number), int(attempt), time.time()))
 
     def of(self, word: str) -> list[int]:
         return [number for found, number, _, _ in self.lines if found == word]
@@ -399,8 +399,14 @@ async def worker_process(
         await worker.reading
 
 
+def lock_ends(valkey: Server) -> dict[int, float]:
+    """When the lock of each job in flight ends, by offset, in seconds since 1970."""
+    [held] = valkey.command("KEYS", "*:shares:*:held") or [b"none"]
+    ranges = [map(int, each.split()[:4]) for each in valkey.command("ZRANGE", held, 0, -1)]
+    return {offset: due_ms / 1000 for first, last, _, due_ms in ranges for offset in range(first, last + 1)}
+
+
 @pytest.mark.system
-@pytest.mark.real_time("a job must begin within 0.2 s after it was locked")
 @pytest.mark.usefixtures("new_python")
 async def test_jobs_of_killed_processes_run_again_after_their_lock(valkey: Server) -> None:
     """No job is lost, and none runs twice but after its lock has ended."""
@@ -410,25 +416,33 @@ async def test_jobs_of_killed_processes_run_again_after_their_lock(valkey: Serve
         for number in range(jobs):
             await sender.send("numbers", number)
     workers = list[WorkerProcess]()
+    left_locks = list[dict[int, float]]()
     for _ in range(3):
+        started_s = time.time()
         async with worker_process(valkey.url, lock=lock_s) as worker:
             workers.append(worker)
             await until(lambda worker=worker: len(worker.of("ended")) > 60, 20)
             worker.process.send_signal(signal.SIGKILL)
             await worker.process.wait()
+        left_locks.append(
+            {number: end_s for number, end_s in lock_ends(valkey).items() if number in worker.of("began")}
+        )
+        assert all(end_s > started_s + lock_s for end_s in left_locks[-1].values())
     async with worker_process(valkey.url, lock=lock_s) as worker:
         workers.append(worker)
         await until(lambda: len({number for each in workers for number in each.of("ended")}) == jobs, 30)
         worker.process.send_signal(signal.SIGTERM)
         assert await worker.process.wait() == 0
-    began: dict[int, float] = {}
+    free_s: dict[int, float] = {}
     again = 0
-    for word, number, _, at_s in sorted((line for each in workers for line in each.lines), key=lambda line: line[3]):
-        if word == "began":
-            if number in began:
-                again += 1
-                assert at_s - began[number] > lock_s * 0.9
-            began[number] = at_s
+    for worker, locks in zip(workers, [*left_locks, {}], strict=True):
+        for word, number, _, at_s in worker.lines:
+            if word == "began":
+                if number in free_s:
+                    again += 1
+                    assert at_s >= free_s[number]
+                free_s[number] = at_s + lock_s * 0.9
+        free_s |= locks  # on a busy machine, a job begins long after it was locked
     assert 0 < again <= 3 * 40
 
 
