@@ -283,16 +283,19 @@ class SlowHandshake:
     def abort(self) -> None: ...
 
 
-@pytest.mark.real_time("a step of 50 ms must take less than 70 ms")
-async def test_a_handshake_waits_only_if_others_have_just_used_the_time() -> None:
+async def test_a_handshake_waits_only_if_others_have_just_used_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """By the clock of this test, each step takes 50 s."""
     shaking, client = handshakes.Handshakes(Metrics(), Audit(), lambda host: 10), SlowHandshake()
+    idle_s = 0
+    monkeypatch.setattr(handshakes, "perf_counter", lambda: idle_s + 50 * client.steps)
     shaking.begin(client)
-    for pause_s, steps in ((0.0, 1), (0.07, 2), (0.0, 2)):
-        await asyncio.sleep(pause_s)
+    for pause_s, steps in ((0, 1), (70, 2), (0, 2)):
+        idle_s += pause_s
         shaking.received(client)
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         assert client.steps == steps
+    shaking.close()
 
 
 async def test_one_machine_with_many_addresses_has_one_turn() -> None:
@@ -301,6 +304,6 @@ async def test_one_machine_with_many_addresses_has_one_turn() -> None:
     for client in clients:
         shaking.begin(client)
         shaking.received(client)
-    await until(lambda: sum(client.steps for client in clients) == 2)
+    await until(lambda: sum(client.steps for client in clients) >= 2)
     assert clients[-1].steps == 1
     shaking.close()

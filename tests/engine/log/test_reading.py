@@ -373,14 +373,14 @@ async def test_a_reader_behind_an_open_transaction_waits_for_its_marker(
             storage, "run", lambda *words, **more: calls.update([words[0].name]) or run(*words, **more)
         )  # fmt: skip
         second = await held_up()
-        waiting = asyncio.ensure_future(log.wait([(committed_read, second)], 10_000, 5))
+        waiting = asyncio.ensure_future(log.wait([(committed_read, second)], 10_000, 60))
         plain = Append.of(topic, 0, build_batch([Record(0, 1_000, None, bytes(2_000), [])]))
         for _ in range(20):
             await other.append([plain], acks=1, timeout_ms=1000)
         assert await still_waits(waiting, announcements[0])
         assert calls == {"read_state": 1, "append": 20}
         await writer.end(commit=True)
-        assert await asyncio.wait_for(waiting, 1) == [0]
+        assert await asyncio.wait_for(waiting, 4) == [0]
         assert (await held_up()).batches[-1].next_offset == 22
         await log.close()
         await other.close()

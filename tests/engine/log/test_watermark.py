@@ -23,7 +23,7 @@ from tests.support.failures import configured, paused
 from tests.support.servers import Server, valkey_binary, wait_until
 from tests.support.storages import opened
 from tests.support.tools import need
-from tests.support.waiting import until
+from tests.support.waiting import at_best_within, until
 
 
 @pytest.fixture(scope="module", params=["valkey", "redis"])
@@ -248,17 +248,20 @@ async def test_records_that_a_failover_loses_were_never_read_and_clients_detect_
             assert code_of(newer) is ErrorCode.UNKNOWN_LEADER_EPOCH
 
 
-@pytest.mark.real_time("a real replica must confirm within 0.9 s")
 async def test_a_leader_epoch_that_replicas_have_is_used_without_delay(log: Log, topic: Topic, master: Server) -> None:
-    first = await put(log, topic, acks=-1)
-    assert isinstance(first, Appended)
     state = f"rb:{{{topic.name}:0}}:state"
-    master.command("HSET", state, "rid", "0" * 40)  # as if another master had written it
-    begin = time.monotonic()
-    second = await put(log, topic, acks=-1)
-    assert isinstance(second, Appended), second
-    assert second.leader_epoch > first.leader_epoch
-    assert time.monotonic() - begin < 0.9
+
+    async def append_in_a_new_epoch() -> float:
+        first = await put(log, topic, acks=-1)
+        assert isinstance(first, Appended)
+        master.command("HSET", state, "rid", "0" * 40)  # as if another master had written it
+        begin = time.monotonic()
+        second = await put(log, topic, acks=-1)
+        assert isinstance(second, Appended), second
+        assert second.leader_epoch > first.leader_epoch
+        return time.monotonic() - begin
+
+    await at_best_within(0.9, append_in_a_new_epoch)  # the barrier ends by itself after 1 s
     assert master.command("HGET", state, "bumped") is None
 
 

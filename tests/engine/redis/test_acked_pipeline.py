@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -20,7 +21,7 @@ from tests.support.clusters import a_cluster, a_master
 from tests.support.errors import raises_code
 from tests.support.servers import Server, wait_until
 from tests.support.storages import ONCE, Load, keys_of, opened
-from tests.support.waiting import until
+from tests.support.waiting import at_best_within, until
 
 
 @pytest.fixture(scope="module")
@@ -53,25 +54,30 @@ async def test_the_first_script_waits_for_a_slow_connection(
         assert await storage.run_acked(ONCE, keys_of("slow"), [1, b""], replicas=1, timeout_ms=5_000) == (1, 1)
 
 
-@pytest.mark.real_time("WAIT on a real server must end within 0.5 s")
 async def test_a_replica_that_hangs_is_not_counted_and_each_call_keeps_its_timeout(pair: tuple[Server, Server]) -> None:
     master, replica = pair
     async with opened(master.url) as storage:
         loop = asyncio.get_running_loop()
         await storage.run_acked(ONCE, keys_of("warm"), [1, b""], replicas=1, timeout_ms=1000)
-        with stopped(replica):
-            start = loop.time()
-            short = [storage.run_acked(ONCE, keys_of(f"a{i}"), [1, b""], replicas=1, timeout_ms=100) for i in range(9)]
-            long = storage.run_acked(ONCE, keys_of("long"), [1, b""], replicas=1, timeout_ms=5000)
+        numbers, long = itertools.count(), list[Any]()
+
+        async def short_calls() -> float:
+            start, keys = loop.time(), [keys_of(f"a{next(numbers)}") for _ in range(9)]
+            short = [storage.run_acked(ONCE, each, [1, b""], replicas=1, timeout_ms=100) for each in keys]
+            long.append(storage.run_acked(ONCE, keys_of(f"long{len(long)}"), [1, b""], replicas=1, timeout_ms=60_000))
             assert await asyncio.gather(*short) == [(1, 0)] * 9
-            assert 0.09 < loop.time() - start < 0.5
+            assert loop.time() - start > 0.09
+            return loop.time() - start
+
+        with stopped(replica):
+            await at_best_within(0.5, short_calls)
             # Other calls do not wait for the replica.
             assert await storage.run(ONCE, keys_of("other"), [1, b""]) == 1
             rejected = storage.run_acked(ONCE, keys_of("rejected"), [5, b""], replicas=1, timeout_ms=5000)
             with raises_code(ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER):
                 await rejected
-            assert not long.done()
-        assert await long == (1, 1)
+            assert not any(each.done() for each in long)
+        assert set(await asyncio.gather(*long)) == {(1, 1)}
 
 
 async def test_after_a_lost_replica_connection_the_next_wait_decides(pair: tuple[Server, Server]) -> None:

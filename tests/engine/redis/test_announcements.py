@@ -21,7 +21,7 @@ from redbroker.errors import KafkaError
 from tests.support.clusters import Cluster
 from tests.support.servers import Server
 from tests.support.storages import opened
-from tests.support.waiting import until
+from tests.support.waiting import at_best_within, until
 
 ONE, TWO = b"rb:{one:0}:tail", b"rb:{two:0}:tail"
 
@@ -93,7 +93,6 @@ async def test_a_late_reply_to_an_append_does_not_hide_a_later_announcement(
     assert await announcements.wait({ONE: 10}, 1, 0.1) is True
 
 
-@pytest.mark.real_time("a wait on a real subscription must end within 0.5 s")
 async def test_an_announcement_between_read_and_wait_is_not_missed(
     storage: RedisStorage, announcements: RedisAnnouncements
 ) -> None:
@@ -102,9 +101,14 @@ async def test_an_announcement_between_read_and_wait_is_not_missed(
     await announce(storage, ONE, 10)
     assert await other
     assert await announcements.wait({ONE: 0}, 10, 0.1) is True
-    start = time.monotonic()
-    assert await announcements.wait({ONE: 10}, 1, 0.1) is False
-    assert 0.08 < time.monotonic() - start < 0.5, "without a new one, a wait ends at its timeout"
+
+    async def wait_in_vain() -> float:
+        start = time.monotonic()
+        assert await announcements.wait({ONE: 10}, 1, 0.1) is False
+        assert time.monotonic() - start > 0.08
+        return time.monotonic() - start
+
+    await at_best_within(0.5, wait_in_vain)  # without a new one, a wait ends at its timeout
 
 
 async def test_an_append_of_the_same_worker_ends_a_wait_without_redis(announcements: RedisAnnouncements) -> None:

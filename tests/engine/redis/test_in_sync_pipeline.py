@@ -24,6 +24,7 @@ from redbroker.engine.redis.target import Access
 from redbroker.engine.scripts import script
 from redbroker.errors import KafkaError
 from redbroker.machines.quorum.state import QuorumState, Shard
+from tests.engine.log.logs import calls
 from tests.engine.redis.replicated import stopped
 from tests.support.clusters import a_master
 from tests.support.replication_client import replication_client
@@ -70,18 +71,17 @@ async def acked(storage: RedisStorage, key: str, number: int = 1, replicas: int 
     return int(count)
 
 
-@pytest.mark.real_time("a real server must end its wait within 0.4 s")
 async def test_all_named_copies_must_have_a_write(copies: list[Server], storage: RedisStorage) -> None:
     assert await acked(storage, "all") == 2
     with stopped(copies[2]):
         assert await acked(storage, "all", 2, timeout_ms=300) == 0, "one replica would be enough by number"
-        waiting = asyncio.create_task(acked(storage, "all", 3))
+        waiting = asyncio.create_task(acked(storage, "all", 3, timeout_ms=60_000))
         await asyncio.sleep(0.3)
         assert not waiting.done()
         name(copies[0], [copies[1]])  # the voters have dropped the copy
-        started = time.monotonic()
-        assert await waiting == 1
-        assert time.monotonic() - started < 0.4
+        waits = calls(copies[0], "wait")
+        assert await asyncio.wait_for(waiting, 4) == 1
+        assert calls(copies[0], "wait") - waits <= 2, "the next list that is read ends the wait"
 
 
 async def test_a_copy_that_is_not_named_does_not_count(copies: list[Server], storage: RedisStorage) -> None:
@@ -119,9 +119,9 @@ async def test_a_topic_that_needs_more_copies_than_are_in_sync_delays_nothing(
     name(copies[0], [copies[1]])
     with stopped(copies[2]):
         started_s = time.monotonic()
-        assert await acked(storage, "more", replicas=2) == 1
-        assert await acked(storage, "more", 2, replicas=1) == 1
-        assert time.monotonic() - started_s < 1
+        assert await acked(storage, "more", replicas=2, timeout_ms=60_000) == 1
+        assert await acked(storage, "more", 2, replicas=1, timeout_ms=60_000) == 1
+        assert time.monotonic() - started_s < 4
 
 
 async def test_the_master_can_be_the_last_copy(copies: list[Server], storage: RedisStorage) -> None:

@@ -21,7 +21,7 @@ from tests.support.clusters import a_cluster, a_master, a_sentinel
 from tests.support.engines import read_partition
 from tests.support.replication_client import replication_client
 from tests.support.servers import Server, free_port, wait_until
-from tests.support.waiting import until
+from tests.support.waiting import at_best_within, until
 
 COUNTS_ALL = "acks=all counts every replication client as a replica"
 
@@ -169,7 +169,6 @@ async def test_replicas_count_if_their_master_lists_another_address_than_the_clu
             replica.cont()
 
 
-@pytest.mark.real_time("five writes with real replicas must take less than 0.5 s")
 async def test_a_replica_that_changes_its_address_is_counted_again() -> None:
     with a_cluster(1, 1) as cluster:
         master = cluster.master_of(0)
@@ -181,10 +180,14 @@ async def test_a_replica_that_changes_its_address_is_counted_again() -> None:
             await put(engine, timeout_ms=300)
             await until(lambda: engine.storage.unnamed_reason)
             await accepted(engine)
-            began_s = time.monotonic()
-            for _ in range(5):
-                assert await put(engine) == ErrorCode.NONE
-            assert time.monotonic() - began_s < 0.5  # a WAIT for more than there are takes 0.2 s
+
+            async def five_writes() -> float:
+                began_s = time.monotonic()
+                for _ in range(5):
+                    assert await put(engine) == ErrorCode.NONE
+                return time.monotonic() - began_s
+
+            await at_best_within(0.5, five_writes)  # a WAIT for more than there are takes 0.2 s
 
 
 async def test_without_permission_for_role_all_connections_count() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import time
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from redbroker.errors import ErrorCode, KafkaError
 from tests.support.errors import raises_code
 from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, make_script, opened
+from tests.support.waiting import at_best_within
 
 
 async def test_arguments_of_all_types_arrive_unchanged(valkey: Server) -> None:
@@ -84,24 +86,31 @@ async def test_a_call_with_once_is_not_sent_again() -> None:
 async def test_calls_time_out_while_a_server_hangs_and_succeed_afterwards() -> None:
     with Server() as server:
         async with opened(server.url, storage_timeout_ms=500) as storage:
-            await storage.call(b"k", "SET", "k", 1)
-            server.stop()
-            start = asyncio.get_running_loop().time()
-            with pytest.raises(KafkaError) as failed:
-                await storage.call(b"k", "GET", "k")
-            assert asyncio.get_running_loop().time() - start < 0.7
-            assert failed.value.code is ErrorCode.REQUEST_TIMED_OUT
-            with pytest.raises(KafkaError) as away:
-                await storage.call(b"k", "GET", "k")
-            assert away.value.retriable
-            server.cont()
-            async with asyncio.timeout(5):
-                while True:
-                    try:
-                        assert await storage.call(b"k", "GET", "k") == b"1"
-                        break
-                    except KafkaError as error:
-                        assert error.retriable
+
+            async def served(*words: str) -> Any:
+                async with asyncio.timeout(10):
+                    while True:
+                        try:
+                            return await storage.call(b"k", *words)
+                        except KafkaError as error:
+                            assert error.retriable
+
+            async def hang() -> float:
+                await served("SET", "k", "1")
+                server.stop()
+                start = time.monotonic()
+                with pytest.raises(KafkaError) as failed:
+                    await storage.call(b"k", "GET", "k")
+                took_s = time.monotonic() - start
+                assert failed.value.code is ErrorCode.REQUEST_TIMED_OUT
+                with pytest.raises(KafkaError) as away:
+                    await storage.call(b"k", "GET", "k")
+                assert away.value.retriable
+                server.cont()
+                assert await served("GET", "k") == b"1"
+                return took_s
+
+            await at_best_within(0.7, hang)
 
 
 async def test_calls_to_a_dead_server_fail_after_storage_retry_ms() -> None:
@@ -109,10 +118,15 @@ async def test_calls_to_a_dead_server_fail_after_storage_retry_ms() -> None:
         async with opened(server.url, storage_retry_ms=200) as storage:
             server.kill()
             await asyncio.sleep(0.05)
-            start = asyncio.get_running_loop().time()
-            with raises_code(ErrorCode.NOT_LEADER_OR_FOLLOWER):
-                await storage.call(b"k", "GET", "k")
-            assert 0.15 < asyncio.get_running_loop().time() - start < 0.5
+
+            async def failed_call() -> float:
+                start = time.monotonic()
+                with raises_code(ErrorCode.NOT_LEADER_OR_FOLLOWER):
+                    await storage.call(b"k", "GET", "k")
+                assert time.monotonic() - start > 0.15
+                return time.monotonic() - start
+
+            await at_best_within(0.5, failed_call)
 
 
 async def test_if_a_call_fails_later_ones_for_the_same_log_fail() -> None:

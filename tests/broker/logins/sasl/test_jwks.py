@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import ssl
 import subprocess
@@ -15,7 +16,6 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-import anyio
 import pytest
 from cryptography.hazmat.primitives.asymmetric.rsa import generate_private_key
 from jwt.algorithms import ECAlgorithm, RSAAlgorithm
@@ -24,6 +24,7 @@ from redbroker.broker.logins.sasl import jwks
 from redbroker.broker.logins.sasl.jwks import BYTES_MAX, KeySet, KeysUnavailable, download, parse, read_file
 from tests.support.certificates import Authority, Certificate
 from tests.support.tokens import Issuer
+from tests.support.waiting import until
 
 new_key = partial(generate_private_key, 65537, 2048)
 
@@ -96,23 +97,24 @@ async def test_old_keys_stay_while_the_source_is_away() -> None:
     assert await keys.find("two"), "after an error, the next attempt is a minute later"
 
 
-@pytest.mark.real_time("a lookup beside a real HTTP request must end within 0.1 s")
 async def test_logins_share_one_load_and_do_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(jwks, "TIMEOUT_S", 0.2)
+    monkeypatch.setattr(jwks, "TIMEOUT_S", 60)  # for the load, and for logins that must not give up
     source = Source("one")
     keys = await source.keys()
     source.names = ("one", "two")
     source.open.clear()
-    began = time.monotonic()
-    async with anyio.create_task_group() as logins:
-        for number in range(20):
-            logins.start_soon(keys.find, f"unknown {number}")
-        assert await keys.find("one"), "a known key does not wait"
-        assert time.monotonic() - began < 0.1
-    assert time.monotonic() - began < 1
+    patient = asyncio.create_task(keys.find("unknown"))
+    await until(lambda: source.loads == 2)
+    assert await keys.find("one")
+    assert not patient.done(), "a known key does not wait"
+    with monkeypatch.context() as patch:
+        patch.setattr(jwks, "TIMEOUT_S", 0.2)
+        assert await asyncio.gather(*(keys.find(f"unknown {number}") for number in range(20))) == [None] * 20
+    assert not patient.done(), "the others have given up before the load ended"
     assert source.loads == 2
     source.open.set()
     assert await keys.find("two"), "it waits for the load that is under way"
+    assert await patient is None
     assert source.loads == 2
 
 
