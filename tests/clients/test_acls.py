@@ -33,6 +33,7 @@ from tests.support.logins import PASSWORD, login_required, set_password
 from tests.support.secure_clients import librdkafka
 from tests.support.secure_servers import Login
 from tests.support.servers import Server
+from tests.support.waiting import until
 
 T = TypeVar("T")
 
@@ -230,7 +231,9 @@ async def test_the_rights_of_a_service_with_transactions(worker: Worker, valkey:
         ("--consumer --topic orders --group billing", "TRANSACTIONAL_ID_AUTHORIZATION_FAILED"),
         ("--producer --topic invoices --transactional-id billing-*", None),
     ):
+        known = len(worker.engine.security.acls)
         line = [sys.executable, "-m", "redbroker", "acl", "add", "bob", *words.split(), "--storage", valkey.url]
         environment = {**os.environ, "REDBROKER_KEY_PREFIX": worker.engine.settings.key_prefix}
         await in_thread(partial(subprocess.run, line, check=True, capture_output=True, env=environment))
+        await until(lambda known=known: len(worker.engine.security.acls) > known)
         assert await in_thread(run) == error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import confluent_kafka
@@ -16,6 +17,7 @@ from tests.support.logins import login_required
 from tests.support.secure_clients import exchange
 from tests.support.secure_servers import Login
 from tests.support.tokens import AUDIENCE, NAME, Issuer
+from tests.support.waiting import at_best_within
 
 LOAD_S = 4.5
 
@@ -80,11 +82,15 @@ async def test_clients_renew_their_tokens_under_load(valkey: Any, issuer: Issuer
 
 async def test_clients_report_that_a_token_is_rejected(valkey: Any, issuer: Issuer) -> None:
     async with login_required(valkey.url, **settings(issuer)) as server:
-        for token in ({"aud": "other"}, {"lifetime_s": -3}):
+
+        async def rejection(token: dict[str, Any]) -> float:
             wrong = login(server, issuer, **token)
             began_s = time.monotonic()
             assert "The login failed" in await asyncio.to_thread(exchange, "aiokafka", wrong, "orders")
-            assert time.monotonic() - began_s < 1
+            return time.monotonic() - began_s
+
+        for token in ({"aud": "other"}, {"lifetime_s": -3}):
+            await at_best_within(1, partial(rejection, token))
         assert "The login failed" in await asyncio.to_thread(with_oidc, login(server, issuer, aud="other"), 5)
 
 

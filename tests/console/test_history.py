@@ -14,6 +14,7 @@ from redbroker.console.history import History, Series
 from redbroker.engine.groups.offsets import Commit
 from tests.support.console import Site
 from tests.support.servers import Server, wait_until
+from tests.support.storages import impatient
 
 
 async def send(connection: Connection, topic: str, count: int) -> None:
@@ -49,7 +50,7 @@ async def test_rates_and_lag_come_from_the_difference_of_samples(valkey: Server)
 
 async def test_while_redis_is_silent_there_is_a_gap() -> None:
     with Server() as server:
-        async with Connection(server.url, storage_timeout_ms=300) as connection, Admin(connection) as admin:
+        async with Connection(server.url) as connection, Admin(connection) as admin:
             await admin.create_topic("orders", 2)
             clock = ManualClock(1_000_000)
             seen = History(connection.engine, clock.now_s)
@@ -57,7 +58,8 @@ async def test_while_redis_is_silent_there_is_a_gap() -> None:
                 if silent:
                     server.stop()
                 clock.advance(10)
-                await seen.refresh()
+                with impatient(connection.engine.storage, 300 if silent else 5_000):
+                    await seen.refresh()
                 server.cont()
             assert [rate for _, rate in seen.traffic("orders")] == [0, None, None, 0]
             assert seen.rate("orders") == 0

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
+
+import pytest
 
 from redbroker.config import Settings
 from redbroker.engine.redis.storage import RedisStorage
@@ -119,3 +121,13 @@ class Load:
             found = [fields[1].decode() for _, fields in entries]
             assert found == [f"{name}-{number}" for number in range(1, len(found) + 1)]
             assert len(found) >= self.acknowledged[name], f"{name} lost acknowledged writes"
+
+
+@contextlib.contextmanager
+def impatient(storage: Any, timeout_ms: int) -> Iterator[None]:
+    """Calls time out early, but only in this block. A short `storage_timeout_ms` would hit the setup, too."""
+    with pytest.MonkeyPatch.context() as patch:
+        for node in storage._nodes.values():
+            for pipeline in (node.pipeline, node.acked):
+                patch.setattr(pipeline, "_timeout_s", timeout_ms / 1000)
+        yield

@@ -25,6 +25,8 @@ from redbroker.wire.records import iter_records, read_header, with_append_time, 
 from redbroker.wire.schema import NULL_UUID
 from tests.support.failures import paused
 from tests.support.servers import Server
+from tests.support.storages import impatient
+from tests.support.waiting import until
 from tests.support.worker import DirectWorker, a_batch, only
 
 Data, Part = API.request.struct("topic_data"), API.request.struct("topic_data.partition_data")
@@ -194,6 +196,7 @@ async def test_requests_of_one_connection_keep_their_order_if_one_has_an_unknown
         async with anyio.create_task_group() as tasks:
             for number in range(4):
                 tasks.start_soon(put_next, number)
+            await until(lambda: found)
             await anyio.sleep(0.05)
             assert list(found) == [0]
             released.set()
@@ -413,11 +416,11 @@ async def test_if_redis_is_nearly_full_producers_are_throttled_and_then_rejected
 async def test_errors_of_redis_do_not_name_the_server() -> None:
     """Who may write to a topic need not know where Redis is."""
     with Server() as storage:
-        settings = Settings(storage_url=storage.url, storage_timeout_ms=300)
+        settings = Settings(storage_url=storage.url)
         async with Engine.open(settings) as engine:
             worker = DirectWorker(engine, settings)
             await worker.topic()
-            with paused(storage):
+            with paused(storage), impatient(engine.storage, 300):
                 result = await put_one(worker, a_batch())
                 new = create_topics.API.request.struct("topics")(name="new", num_partitions=1, replication_factor=1)
                 created = only(await worker.send(create_topics.API, 7, topics=[new]), "topics")

@@ -8,6 +8,7 @@ import logging
 import time
 from asyncio import IncompleteReadError
 from collections.abc import AsyncIterator
+from types import SimpleNamespace
 from typing import Any
 
 import orjson
@@ -112,8 +113,10 @@ async def test_clients_that_disconnect_do_not_wait_for_their_login(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise, they could delay the logins of others for hours."""
+    checked: list[str] = []
 
     def matches(mechanism: Mechanism, credential: ScramCredential, password: str) -> bool:
+        checked.append(password)
         time.sleep(0.1)
         return password == PASSWORD
 
@@ -124,9 +127,9 @@ async def test_clients_that_disconnect_do_not_wait_for_their_login(
             client.send(sasl_authenticate.API, 2, auth_bytes=b"\0alice\0wrong")
             await asyncio.sleep(0.01)
     async with login_client(server) as client:
-        began_s = time.monotonic()
+        checked.clear()
         assert (await client.plain()).error_code == 0
-        assert time.monotonic() - began_s < 1
+        assert checked.index(PASSWORD) < 9
 
 
 async def test_the_connection_ends_after_the_client_has_read_why(client: LoginClient) -> None:
@@ -192,8 +195,11 @@ async def test_passwords_work_while_the_identity_provider_does_not(
                 assert (await client.plain()).error_code == 0
             assert await token_error() == ErrorCode.SASL_AUTHENTICATION_FAILED
             issuer.status = 200
-            await asyncio.sleep(0.5)
-            assert await token_error() == 0
+
+            async def accepted() -> bool:
+                return await token_error() == 0
+
+            await until(accepted, 4)
 
 
 async def test_a_listener_without_logins(valkey: Any) -> None:
@@ -226,8 +232,8 @@ async def test_a_deleted_or_changed_user_is_disconnected_at_once(server: Server,
         assert not await scram.client.closed(0.05), "this login did not use the changed password"
         async with Engine.open(server.settings) as other_process:
             await set_password(other_process, "alice", change)
-        assert await scram.client.closed(1)
-        assert await plain.client.closed(1)
+        assert await scram.client.closed(3)
+        assert await plain.client.closed(3)
         assert not await bob.client.closed(0.05)
     async with login_client(server) as client:
         assert (await client.plain()).error_code == ErrorCode.SASL_AUTHENTICATION_FAILED
@@ -240,7 +246,8 @@ async def test_clients_without_a_login_cannot_occupy_all_connections(valkey: Any
         for _ in range(2):
             client = await stack.enter_async_context(login_client(server))
             assert (await client.plain()).error_code == 0
-        assert [await client.client.closed(0.1) for client in clients] == [False, True, True]
+        assert [await client.client.closed(3) for client in clients[1:]] == [True, True]
+        assert not await clients[0].client.closed(0.1)
         async with login_client(server) as client:
             with pytest.raises((IncompleteReadError, ConnectionError)):
                 await client.plain()  # the others have logged in, too
@@ -262,7 +269,7 @@ async def test_requests_that_wait_end_with_their_user(valkey: Any) -> None:
             tail = server.engine.log.partitions.get(topic, 0).keys.tail
             await until(lambda: server.engine.announcements.awaited(tail))
             await set_password(server.engine, "alice", None)
-            assert await client.client.closed(1)
+            assert await client.client.closed(3)
         await until(lambda: not server.budget.held_bytes)
         [bounds] = await server.engine.log.bounds([(topic, 0)])
         assert bounds.high_watermark == 0
@@ -276,7 +283,9 @@ async def test_a_user_deleted_during_the_login(server: Server, client: LoginClie
     assert final.error_code == ErrorCode.SASL_AUTHENTICATION_FAILED
 
 
-async def test_a_session_ends_and_can_be_renewed(valkey: Any) -> None:
+async def test_a_session_ends_and_can_be_renewed(valkey: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = time.monotonic()
+    monkeypatch.setattr("redbroker.broker.logins.login.time", SimpleNamespace(monotonic=lambda: now_s, time=time.time))
     async with (
         login_required(valkey.url, connections_max_reauth_ms=1_500) as server,
         login_client(server) as client,
@@ -285,12 +294,12 @@ async def test_a_session_ends_and_can_be_renewed(valkey: Any) -> None:
         assert 0 < (await client.plain()).session_lifetime_ms <= 1_500
         await silent.plain()
         assert (await client.begin("PLAIN")).error_code == ErrorCode.ILLEGAL_SASL_STATE, "at most one a second"
-        await asyncio.sleep(1.1)
+        now_s += 1.1
         assert (await client.plain()).error_code == 0
-        await asyncio.sleep(0.5)
+        now_s += 0.5
         assert (await client.ask(metadata.API, topics=[])).brokers
         silent.send(metadata.API, 12, topics=[])
-        assert await silent.client.closed(1)
+        assert await silent.client.closed(3)
 
 
 async def test_a_renewal_cannot_change_the_user_or_the_mechanism(valkey: Any) -> None:

@@ -85,6 +85,7 @@ async def test_if_a_partition_cannot_be_read_its_last_known_epoch_is_returned(ep
     assert await epochs.of([topic]) == [(5, 7)]
 
 
+@pytest.mark.virtual_time
 async def test_a_master_that_hangs_does_not_affect_the_epochs_of_others(
     epochs: LeaderEpochs, log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -198,6 +199,7 @@ async def test_after_an_update_the_epochs_of_the_topic_are_read_again(
     assert log.reads == [1, 1, 1, 1]
 
 
+@pytest.mark.virtual_time
 async def test_an_update_is_returned_while_the_master_hangs(
     epochs: LeaderEpochs, log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -84,12 +84,11 @@ async def test_records_that_could_not_be_delivered_are_counted(monkeypatch: pyte
 async def test_up_is_0_if_the_app_does_not_run_or_respond(monkeypatch: pytest.MonkeyPatch) -> None:
     app, registry = service()
     assert samples(registry) == {"up": 0}
-    monkeypatch.setattr(metrics, "RESPONSE_S", 0.05)
     async with app.test():
         assert samples(registry)["up"] == 1
-        scrape = asyncio.get_running_loop().run_in_executor(None, samples, registry)
-        time.sleep(0.3)  # noqa: ASYNC251 - blocks the event loop
-        assert await scrape == {"up": 0}
+        with monkeypatch.context() as patch, ThreadPoolExecutor(1) as pool:
+            patch.setattr(metrics, "RESPONSE_S", 0.05)
+            assert pool.submit(samples, registry).result(10) == {"up": 0}  # blocks the event loop
         assert (await asyncio.to_thread(samples, registry))["up"] == 1
     assert samples(registry) == {"up": 0}
 

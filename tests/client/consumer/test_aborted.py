@@ -54,6 +54,7 @@ async def connection(request: pytest.FixtureRequest, connection: Connection) -> 
             yield in_memory
 
 
+@pytest.mark.virtual_time
 async def test_aborted_records_are_never_returned_and_open_ones_only_after_the_commit(connection: Connection) -> None:
     topic = await orders(connection, b"a")
     writer, other = await begun(connection), await begun(connection, "other")

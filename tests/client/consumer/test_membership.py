@@ -28,6 +28,7 @@ from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
 
+@pytest.mark.virtual_time
 async def test_a_rebalance_takes_no_heartbeat_interval_and_calls_listeners(connection: Connection) -> None:
     await orders(connection, partitions=4)
     calls: list[tuple[str, int]] = []

@@ -500,7 +500,8 @@ async def test_a_producer_pauses_while_redis_fills_up(small: Server) -> None:
 async def test_while_redis_is_unreachable_records_fail_at_their_timeouts(fault: str) -> None:
     with Server("--appendonly", "yes", "--appendfsync", "always") as server:
         async with Producer(server.unix_url, delivery_timeout_ms=600, max_block_ms=300, buffer_bytes=2_000) as producer:
-            await producer.send("t", b"first", partition=0)
+            await until_sent(producer, b"first")  # on a busy machine, this can take longer than 0.6 s
+            earlier = len(await stored(producer, "t")) - 1
             (server.stop if fault == "hangs" else server.kill)()
             began_s = time.monotonic()
             late = [producer.send_nowait("t", b"x" * 1_000, partition=0), producer.send_nowait("other", b"x")]
@@ -513,10 +514,11 @@ async def test_while_redis_is_unreachable_records_fail_at_their_timeouts(fault: 
             assert ("is unreachable" in failed.value.message) == (fault == "killed")
             assert time.monotonic() - began_s < 4  # storage_timeout_ms is 5 s
             (server.cont if fault == "hangs" else server.restart)()
-            await until_sent(producer, b"last")
-            values = [record.value for record in await stored(producer, "t")]
-        assert [value for value in values if value != b"x" * 1_000] == [b"first", b"last"]
-        assert len(values) <= 3  # a record that timed out may still be stored, once
+            attempts = await until_sent(producer, b"last")
+            values = [record.value for record in await stored(producer, "t")][earlier:]
+        others = [value for value in values if value != b"x" * 1_000]
+        assert others in [[b"first", *[b"last"] * times] for times in range(1, attempts + 1)]
+        assert len(values) - len(others) <= 1  # a record that timed out may still be stored, once
 
 
 async def test_the_producer_recovers_if_redis_restarts_without_its_topic() -> None:
@@ -529,10 +531,12 @@ async def test_the_producer_recovers_if_redis_restarts_without_its_topic() -> No
             assert [record.value for record in await stored(producer, "t")] == [b"last"]
 
 
-async def until_sent(producer: Producer, value: bytes) -> None:
-    """Send one record; retry while Redis starts."""
+async def until_sent(producer: Producer, value: bytes) -> int:
+    """Send one record; retry while Redis starts. Return the number of attempts."""
+    attempts = 0
     async with asyncio.timeout(20):
         while True:
+            attempts += 1
             with contextlib.suppress(KafkaError):
                 await producer.send("t", value, partition=0)
-                return
+                return attempts

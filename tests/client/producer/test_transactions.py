@@ -169,6 +169,7 @@ async def test_an_abort_between_two_attempts_does_not_affect_the_next_transactio
         assert await committed(connection, "orders") == [b"b"]
 
 
+@pytest.mark.virtual_time
 async def test_wrong_use_is_explained(connection: Connection) -> None:
     async with Producer(connection, max_block_ms=50) as producer:
         async with producer.transaction() as t:

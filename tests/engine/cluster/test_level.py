@@ -117,7 +117,8 @@ async def test_a_level_in_an_unknown_form_is_a_later_one_and_is_not_lowered(valk
 
 async def test_a_failover_cannot_lose_the_level_unnoticed(valkey: Any) -> None:
     """Otherwise, older processes could start and misread the data."""
-    async with Engine.open(Settings(storage_url=valkey.url, replicas=1, storage_timeout_ms=200)) as engine:
+    async with Engine.open(Settings(storage_url=valkey.url, replicas=1)) as engine:
+        engine.durability._timeout_ms = 200  # only for the replica
         for _ in range(2):
             with pytest.raises(KafkaError, match="REQUEST_TIMED_OUT"):
                 await engine.workers.raise_level(engine.durability)

@@ -16,6 +16,7 @@ from redbroker.engine.redis.rights import acl_rules
 from redbroker.errors import KafkaError
 from tests.support.failures import configured, paused
 from tests.support.servers import Server
+from tests.support.storages import impatient
 from tests.support.unreliable import Unreliable
 
 KEYS = SecurityKeys("rb")
@@ -97,12 +98,12 @@ async def test_lost_replies_and_repeated_scripts_double_no_line(engine: Engine) 
 
 async def test_lines_wait_while_redis_hangs(valkey: Server) -> None:
     """Redis runs the first attempt when it continues."""
-    async with Engine.open(Settings(storage_url=valkey.url, storage_timeout_ms=300)) as engine:
+    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
         stored = engine.stored_audit
         stored.add(Part.CLIENTS, line(0))
         while not await stored.send():
             pass
-        with paused(valkey):
+        with paused(valkey), impatient(engine.storage, 300):
             stored.add(Part.CLIENTS, line(1))
             assert not await stored.send()
             stored.add(Part.CLIENTS, line(2))

@@ -204,6 +204,7 @@ async def test_a_heartbeat_has_the_same_result_as_in_the_state_machine(engine: E
         assert found is expected
 
 
+@pytest.mark.virtual_time
 async def test_the_partitions_of_an_expired_member_move(engine: Engine, valkey: Server) -> None:
     lively, silent = (Member(engine.groups, "g", label, session_timeout_ms=300) for label in ("lively", "silent"))
     await enter_together(lively, silent)

@@ -102,7 +102,8 @@ async def test_a_new_topic_does_not_get_the_offsets_of_a_deleted_one(engine: Eng
 
 
 async def test_a_commit_waits_for_as_many_copies_as_acks_all_requires(valkey: Server) -> None:
-    async with opened(valkey, replicas=1, storage_timeout_ms=200) as engine:
+    async with opened(valkey, replicas=1) as engine:
+        engine.durability._timeout_ms = 200  # only for the replica
         call = engine.offsets.commit("g", [Commit("orders", 0, 42)])
         assert await error_of(call) is ErrorCode.COORDINATOR_NOT_AVAILABLE
 
@@ -114,12 +115,12 @@ async def test_the_broker_config_min_insync_replicas_applies_to_groups_and_metad
             wait_until(lambda: "state=online" in master.info("slave0"), what="the replica follows")
             async with opened(master) as engine:
                 await engine.topics.create("orders", 1)
-        fast = {"storage_timeout_ms": 500}
-        async with opened(master, **fast) as engine, opened(master, **fast) as other:
+        async with opened(master) as engine, opened(master) as other:
+            engine.durability._timeout_ms = other.durability._timeout_ms = 500  # only for the replica
             assert await error_of(engine.offsets.commit("g", commits)) is ErrorCode.COORDINATOR_NOT_AVAILABLE
             await engine.topics.configs.change_broker({"min.insync.replicas": "1"})
             await until(lambda: str(other.durability) == "1 copy (broker config min.insync.replicas)")
-            async with opened(master, **fast) as late:
+            async with opened(master) as late:
                 for each in (engine, other, late):
                     assert await each.offsets.commit("g", commits) == [None]
             await Member(other.groups, "members", "a").enter()

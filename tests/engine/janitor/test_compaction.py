@@ -366,7 +366,7 @@ async def test_a_failover_ends_a_compaction_without_any_change(compacted: Compac
 async def test_the_next_compaction_deletes_what_a_crashed_one_has_left(
     valkey: Any, step: str, executed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with compacted_log(valkey.url, janitor_lease_ms=200) as compacted:
+    async with compacted_log(valkey.url) as compacted:
         for number in range(150):
             await compacted.put([(b"%d" % (number % 70), b"%d" % number)])
         before = await compacted.rows()

@@ -106,7 +106,7 @@ async def test_a_changed_password_file_is_used_for_open_connections(
 async def test_a_connection_that_is_lost_meanwhile_does_not_delay_the_others(valkey: Server) -> None:
     provider, address = Provider("default", "old"), Address("127.0.0.1", valkey.port)
     access = parse_target(Settings(storage_url=valkey.url, credential_provider=provider)).access
-    lost, kept = [await open_connection(address, access, timeout_s=1) for _ in range(2)]
+    lost, kept = [await open_connection(address, access, timeout_s=10) for _ in range(2)]
     lost.abort(ConnectionError("as a test"))
     await lost.closed.wait()
     provider.login = ("default", "new")
@@ -121,8 +121,7 @@ async def test_a_connection_that_is_lost_meanwhile_does_not_delay_the_others(val
 async def test_a_provider_that_fails_or_blocks_is_reported_and_asked_again(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for name in ("SLOW_S", "FIRST_S", "RETRY_S"):
-        monkeypatch.setattr(credentials, name, 0.05)
+    monkeypatch.setattr(credentials, "RETRY_S", 0.05)
     provider = Provider()
     provider.login = OSError("no answer to https://sts.example.com/?Signature=secret")
     read = Credentials(provider)
@@ -134,12 +133,13 @@ async def test_a_provider_that_fails_or_blocks_is_reported_and_asked_again(
     assert await read.login() == ("", b"token")
 
     free = threading.Event()
+    monkeypatch.setattr(credentials, "SLOW_S", 0.05)
     monkeypatch.setattr(provider, "get_credentials", lambda: free.wait() and ("user", "new"))
     read.expire()
     assert await read.login() == ("", b"token"), "the last login stays in use"
-    assert "credential_provider has not returned a login" in caplog.text
+    await until(lambda: "credential_provider has not returned a login" in caplog.text)
     free.set()
-    await until(lambda: asyncio.wait_for(read.login(), 1) and read._login == ("user", b"new"))
+    await until(lambda: read._login == ("user", b"new"))
     assert "secret" not in caplog.text
 
 

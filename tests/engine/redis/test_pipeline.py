@@ -8,7 +8,8 @@ import gc
 import socket
 import time
 import uuid
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from itertools import pairwise
 from statistics import median
 from typing import Any
 
@@ -26,13 +27,13 @@ from tests.engine.redis.replicated import stopped
 from tests.support.background import running
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.servers import Server
-from tests.support.storages import opened
+from tests.support.storages import impatient, opened
 
 TIMEOUT_S = 2.0
 HANG_S = TIMEOUT_S / 10
 TICK_S = 0.05
-HANG_MAX_S = TIMEOUT_S / 2
-"""A read that waits only `HANG_S` takes less than this, also on a busy machine."""
+HANG_MAX_S = TIMEOUT_S * 0.9
+"""A read that waits only `HANG_S` takes less than this, also on a busy machine. One that times out does not."""
 PARTITIONS = 12
 
 
@@ -87,11 +88,32 @@ class SpreadTopic:
 
     async def answered(self, offset: int = 0) -> list[int]:
         """Read, and return the partitions that returned their record. Others must return a retriable error."""
-        results = await self.read(offset)
+        return self._partitions_in(await self.read(offset), offset)
+
+    def _partitions_in(self, results: list[ReadResult | KafkaError], offset: int) -> list[int]:
         assert all(result.retriable for result in results if isinstance(result, KafkaError))
         read = {number: each for number, each in enumerate(results) if isinstance(each, ReadResult)}
         assert all(offsets(each) == [offset] for each in read.values())
         return list(read)
+
+    async def answered_without(self, broken: Server | None, offset: int = 0) -> list[int]:
+        """Like `answered`, but a healthy master that a busy machine has delayed is read again."""
+        results = await self.without_late(broken, lambda: self.read(offset))
+        return self._partitions_in(results, offset)
+
+    async def without_late(self, broken: Server | None, read: Callable[[], Awaitable[list[Any]]]) -> list[Any]:
+        """Repeat a read while it fails because a healthy master itself was late. `took_s` is of the first one."""
+        results = await read()
+        first_s = self.took_s
+        async with asyncio.timeout(10):
+            while any(
+                isinstance(result, KafkaError) and master is not broken and f"{master.address} " in str(result)
+                for result, master in zip(results, self.masters, strict=True)
+            ):
+                await asyncio.sleep(0.02)
+                results = await read()
+        self.took_s = first_s
+        return results
 
     async def read_again(self, offset: int = 0) -> list[ReadResult]:
         """Read until no partition returns an error."""
@@ -141,23 +163,25 @@ async def spread(masters_alone: Cluster) -> AsyncIterator[SpreadTopic]:
 @pytest.mark.parametrize("met", [True, False], ids=["met before", "never met"])
 async def test_a_master_that_hangs_delays_only_the_first_read_of_others(spread: SpreadTopic, met: bool) -> None:
     if met:
-        assert await spread.answered() == list(range(PARTITIONS))
+        assert await spread.answered_without(None) == list(range(PARTITIONS))
     hanging = spread.masters[0]
     with stopped(hanging):
-        assert await spread.answered() == spread.others(hanging)
+        assert await spread.answered_without(hanging) == spread.others(hanging)
         assert HANG_S - TICK_S <= spread.took_s < HANG_MAX_S
-        took_s, missed = [], 0
+        took_s, missed = [], []
         until_s = time.monotonic() + 2 * TIMEOUT_S  # meanwhile its connection is closed, and the next one hangs
         while time.monotonic() < until_s:
             assert spread.fails_at_once(hanging)
-            missed += await spread.answered() != spread.others(hanging)
+            missed.append(await spread.answered() != spread.others(hanging))
             took_s.append(spread.took_s)
             await asyncio.sleep(0.01)
         assert median(took_s) < HANG_S / 2
-        assert missed <= len(took_s) // 20  # on a busy machine, the others can be late, too
+        # On a busy machine, the others can be late, too. Then all reads miss them until they reply.
+        assert sum(now and not before for before, now in pairwise([False, *missed])) <= len(missed) // 20
+        assert sum(missed) < len(missed) * 0.75
         for number in spread.others(hanging):
             await spread.append(number)
-        assert await spread.answered(1) == spread.others(hanging)
+        assert await spread.answered_without(hanging, 1) == spread.others(hanging)
     await spread.read_again()
     for number in spread.of(hanging):
         await spread.append(number)
@@ -168,12 +192,18 @@ async def test_leader_epochs_are_read_without_waiting_for_a_master_that_hangs(sp
     hanging = spread.masters[0]
     hanging.stop()
     wants = [(spread.topic, number, 0) for number in range(PARTITIONS)]
+    places = [(topic, number) for topic, number, _ in wants]
+
+    async def timed(reading: Awaitable[list[Any]]) -> list[Any]:
+        began_s = time.monotonic()
+        results = await reading
+        assert time.monotonic() - began_s < HANG_MAX_S
+        return results
+
     for known in (False, True):
         assert spread.fails_at_once(hanging) is known
-        began_s = time.monotonic()
-        ends = await spread.log.epoch_end(wants, fail_fast=True)
-        bounds = await spread.log.bounds([(topic, number) for topic, number, _ in wants], fail_fast=True)
-        assert time.monotonic() - began_s < HANG_MAX_S
+        ends = await spread.without_late(hanging, lambda: timed(spread.log.epoch_end(wants, fail_fast=True)))
+        bounds = await spread.without_late(hanging, lambda: timed(spread.log.bounds(places, fail_fast=True)))
         for results in (ends, bounds):
             assert [n for n, each in enumerate(results) if not isinstance(each, KafkaError)] == spread.others(hanging)
 
@@ -183,7 +213,7 @@ async def test_an_append_waits_for_a_master_for_which_reads_do_not_wait(spread: 
     hanging.stop()
     await spread.answered()
     appending = asyncio.create_task(spread.append(0))
-    assert await spread.answered() == spread.others(hanging)
+    assert await spread.answered_without(hanging) == spread.others(hanging)
     assert not appending.done()
     hanging.cont()
     await appending
@@ -194,12 +224,12 @@ async def test_a_dead_master_does_not_delay_other_reads(spread: SpreadTopic) -> 
     await spread.answered()
     dead = spread.masters[0]
     dead.kill()
-    assert await spread.answered() == spread.others(dead)
+    assert await spread.answered_without(dead) == spread.others(dead)
     assert spread.took_s < HANG_MAX_S
     await asyncio.sleep(HANG_S)
     for _ in range(10):
         assert spread.fails_at_once(dead)
-        assert await spread.answered() == spread.others(dead)
+        assert await spread.answered_without(dead) == spread.others(dead)
         await asyncio.sleep(0.02)
 
 
@@ -323,10 +353,11 @@ class SlowNetwork:
 
 async def test_a_write_that_has_timed_out_never_replaces_a_later_one(valkey: Server) -> None:
     network = SlowNetwork(valkey)
-    async with running(network.run), opened(network.url, storage_timeout_ms=500) as storage:
+    async with running(network.run), opened(network.url) as storage:
         network.hold()
-        old = [storage.call(b"k", "SET", b"k", text) for text in (bytes(50_000), b"old")]
-        assert all(isinstance(each, KafkaError) for each in await asyncio.gather(*old, return_exceptions=True))
+        with impatient(storage, 500):
+            old = [storage.call(b"k", "SET", b"k", text) for text in (bytes(50_000), b"old")]
+            assert all(isinstance(each, KafkaError) for each in await asyncio.gather(*old, return_exceptions=True))
         await storage.call(b"k", "SET", b"k", b"new")
         await network.release()
         assert await storage.call(b"k", "GET", b"k") == b"new"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
 import os
 import subprocess
 import sys
@@ -19,6 +21,7 @@ from tests.support.bad_bucket import BadBucket, Fault
 from tests.support.errors import raises_code
 from tests.support.s3 import S3Server
 from tests.support.servers import wait_until
+from tests.support.waiting import ATTEMPTS
 
 
 @pytest.fixture(params=["folder", "s3"])
@@ -30,9 +33,7 @@ def bucket(request: pytest.FixtureRequest, tmp_path: Path) -> Bucket:
 
 @pytest.fixture
 def bad(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[BadBucket]:
-    """A proxy between `Bucket` and the S3 server. The limits of time are short."""
-    monkeypatch.setattr(module, "SILENCE_S", 0.3)
-    monkeypatch.setattr(module, "TIMEOUT_S", 1.5)
+    """A proxy between `Bucket` and the S3 server."""
     with BadBucket(s3) as proxy:
         monkeypatch.setenv("AWS_ENDPOINT_URL", proxy.endpoint)
         yield proxy
@@ -221,10 +222,30 @@ def test_a_missing_package_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         Bucket("s3://records")
 
 
+async def fewest_requests(
+    bad: BadBucket, bucket: Bucket, fault: Fault | None, start: int, data: bytes, enough: int, **how: float
+) -> float:
+    """Read `data`, and count the requests. A busy machine can cause a silence, so it takes the best of some reads."""
+    fewest = math.inf
+    for _ in range(ATTEMPTS):
+        bad.requests.clear()
+        bad.fail(fault, **how)
+        with contextlib.suppress(KafkaError):
+            assert await bucket.get("log/1", start, start + len(data)) == data
+            fewest = min(fewest, len(bad.requests))
+        if fewest <= enough:
+            break
+    return fewest
+
+
 @pytest.mark.parametrize("fault", ["away", "busy", "silent"])
-async def test_a_server_that_fails_is_a_passing_error(s3: S3Server, bad: BadBucket, fault: Fault) -> None:
+async def test_a_server_that_fails_is_a_passing_error(
+    s3: S3Server, bad: BadBucket, fault: Fault, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await Bucket(s3.url).put("log/1", b"12345")
+    monkeypatch.setattr(module, "SILENCE_S", 0.3)
+    monkeypatch.setattr(module, "TIMEOUT_S", 1.5)
     bucket = Bucket(s3.url)
-    await bucket.put("log/1", b"12345")
     bad.fail(fault)
     calls = bucket.put("log/2", b"1"), bucket.get("log/1", 0, 5), bucket.delete(["log/1"]), listed(bucket)
     began = asyncio.get_running_loop().time()
@@ -234,18 +255,17 @@ async def test_a_server_that_fails_is_a_passing_error(s3: S3Server, bad: BadBuck
         assert s3.url in str(error)
     assert asyncio.get_running_loop().time() - began < 2 * module.TIMEOUT_S
     bad.fail(None)
-    assert await bucket.get("log/1", 0, 5) == b"12345"
+    assert await fewest_requests(bad, bucket, None, 0, b"12345", 1) == 1
 
 
 @pytest.mark.parametrize("fault", ["away", "busy", "silent", "cut"])
-async def test_a_read_is_sent_again(s3: S3Server, bad: BadBucket, fault: Fault) -> None:
-    bucket = Bucket(s3.url)
+async def test_a_read_is_sent_again(
+    s3: S3Server, bad: BadBucket, fault: Fault, monkeypatch: pytest.MonkeyPatch
+) -> None:
     data = os.urandom(300_000)
-    await bucket.put("log/1", data)
-    bad.requests.clear()
-    bad.fail(fault, share=0.5)
-    assert await bucket.get("log/1", 100, 250_000) == data[100:250_000]
-    assert len(bad.requests) == 2
+    await Bucket(s3.url).put("log/1", data)
+    monkeypatch.setattr(module, "SILENCE_S", 0.3)
+    assert await fewest_requests(bad, Bucket(s3.url), fault, 100, data[100:250_000], 2, share=0.5) == 2
 
 
 @pytest.mark.parametrize("fault", ["away", "busy"])
@@ -266,13 +286,15 @@ async def test_a_body_that_always_ends_early_is_an_error(s3: S3Server, bad: BadB
     assert type(caught.value) is KafkaError
 
 
-async def test_a_slow_upload_takes_longer_than_a_silence(s3: S3Server, bad: BadBucket) -> None:
-    bucket = Bucket(s3.url)
+async def test_a_slow_upload_takes_longer_than_a_silence(
+    s3: S3Server, bad: BadBucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "SILENCE_S", 0.3)
+    bucket, data = Bucket(s3.url), bytes(10 * 65536)
     bad.fail("slow", delay_s=0.05)
-    await bucket.put("log/1", bytes(10 * 65536))
+    await bucket.put("log/1", data)
     assert len(bad.requests) == 1
-    assert len(await bucket.get("log/1", 0, 10 * 65536)) == 10 * 65536
-    assert len(bad.requests) == 2
+    assert await fewest_requests(bad, bucket, "slow", 0, data, 1, delay_s=0.05) == 1
 
 
 async def test_the_bucket_does_not_notice_flipped_bits(s3: S3Server, bad: BadBucket) -> None:

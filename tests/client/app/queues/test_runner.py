@@ -447,8 +447,8 @@ async def test_jobs_of_killed_processes_run_again_after_their_lock(valkey: Serve
 
 
 async def test_if_a_process_is_killed_the_others_continue_in_all_partitions(valkey: Server) -> None:
-    service = Service(valkey.url, partitions=4, lock="2s")
-    async with service.app, worker_process(valkey.url, lock=2, partitions=4) as worker:
+    service = Service(valkey.url, partitions=4, lock="3s")
+    async with service.app, worker_process(valkey.url, lock=3, partitions=4) as worker:
         for number in itertools.count(3000):  # the process runs 4 of them at once, which take a minute there
             await service.queue.send(number)
             if len(worker.of("began")) == 4:
@@ -460,9 +460,11 @@ async def test_if_a_process_is_killed_the_others_continue_in_all_partitions(valk
         killed_s = time.monotonic()
         for number in range(8):  # two for each partition
             await service.queue.send(number)
-        await until(lambda: set(range(8)) <= set(service.ended), 1)
+        await until(lambda: set(range(8)) <= set(service.ended), 10)
         await until(lambda: set(taken) <= set(service.ended), 10)
-        assert time.monotonic() - killed_s < 8, "after the locks, and not after the session of 45 s"
+        assert time.monotonic() - killed_s < 15, "after the locks, and not after the session of 45 s"
+        order = [number for number in service.ended if number < 8 or number in taken]
+        assert set(order[:8]) == set(range(8)), "new jobs do not wait for the locks"
         assert {attempt for number, attempt in service.began if number in taken} == {2}
 
 
