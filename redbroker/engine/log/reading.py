@@ -8,7 +8,7 @@
 
 With `Read.committed`, a read ends at the last stable offset. It returns all batches below, and a list of the aborted
 transactions, whose records the reader must skip. The list is read between the two requests, and only if there can be an
-aborted transaction.
+aborted transaction. If Redis has lost the script, it runs last. Then the list can be too old, and is read again.
 
 Records of a tiered topic that are no longer in Redis come from the bucket (`Partitions.tier`). If they are not here
 yet, the result is empty and has `arriving`.
@@ -82,6 +82,11 @@ def parse_aborted(reply: Sequence[bytes]) -> list[AbortedTransaction]:
     ]
 
 
+def ends_before(reply: Sequence[bytes], marker: int) -> bool:
+    """Whether such a reply had room for a marker, and lacks it: it is too old, or a compaction has removed that one."""
+    return len(reply) < 2 * ABORTED_MAX and (not reply or int(reply[-1]) < marker)
+
+
 class ReadResult(NamedTuple):
     """Batches from the requested offset on, and the state of the log. The first batch may begin before the offset.
 
@@ -118,8 +123,8 @@ class PartitionRead:
 
     __slots__ = (
         "_aborted", "_aborted_from", "_aborted_reply", "_batches", "_entries", "_epoch", "_gap", "_loads",
-        "_max_bytes", "_missing", "_nbytes", "_offset", "_partitions", "_recent", "_state", "_subscription",
-        "_unlisted", "partition", "read",
+        "_max_bytes", "_missing", "_nbytes", "_newest_aborted", "_offset", "_partitions", "_recent", "_state",
+        "_subscription", "_unlisted", "partition", "read",
     )  # fmt: skip
 
     def __init__(self, partitions: Partitions, read: Read, max_bytes: int, *, loads: bool = True) -> None:
@@ -137,6 +142,7 @@ class PartitionRead:
         self._gap = -1  # the last round found a gap at this offset
         self._aborted: list[AbortedTransaction] = []  # in the order of their markers
         self._aborted_from = read.offset  # those with a marker from this offset on are not loaded yet
+        self._newest_aborted = -1  # in the state of an earlier round
         self._unlisted = False  # more of them must be loaded before any record can be returned
         self._aborted_reply: asyncio.Future[Any] | None = None
         self._recent = self.partition.recent if read.recent else None  # None: memory does not have the records
@@ -277,8 +283,9 @@ class PartitionRead:
                 return self._result(state) if self._batches else self._from_bucket(state)
             self._unlisted = False
             if self.read.committed and state.newest_aborted >= self._aborted_from:
-                if aborted is None:
-                    return None  # the next round also reads the aborted transactions
+                earlier, self._newest_aborted = self._newest_aborted, state.newest_aborted
+                if aborted is None or (earlier != state.newest_aborted and ends_before(aborted, state.newest_aborted)):
+                    return None  # the next round reads the aborted transactions after this state
                 limit = min(limit, self._add_aborted(aborted, limit))
                 self._unlisted = limit <= self._offset
             if entries is None or self._unlisted:
@@ -304,7 +311,7 @@ class PartitionRead:
 
     def _restart(self) -> None:
         self._batches, self._nbytes, self._offset, self._missing = [], 0, self.read.offset, False
-        self._aborted, self._aborted_from, self._unlisted = [], self.read.offset, False
+        self._aborted, self._aborted_from, self._newest_aborted, self._unlisted = [], self.read.offset, -1, False
 
     async def _open(self) -> KafkaError | None:
         try:

@@ -6,7 +6,7 @@
 
 A call is one future: there is no task, coroutine or lock. Errors are handled when they arrive. The command is
 redirected, or sent again until its retries end (`storage_retry_ms`); then it fails with a `KafkaError`. Commands of one
-slot stay in order meanwhile (see `retry_queue.py`).
+slot stay in order meanwhile (see `retry_queue.py`), unless Redis rejects one and runs the next: after NOSCRIPT.
 """
 
 from __future__ import annotations

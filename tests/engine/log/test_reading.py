@@ -419,6 +419,30 @@ async def test_a_transaction_that_is_aborted_during_a_read_is_listed(
         await log.close()
 
 
+async def test_aborted_transactions_are_listed_also_if_redis_has_lost_the_script_of_the_state(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The script is sent again, so the state is newer than the list and the records."""
+    topic = await engine.topics.create("orders", 1, {})
+    first, second = (LogWriter(engine.log, topic, number) for number in (1, 2))
+    await first.write((b"k", b"aborted"))
+    await first.end(commit=False)
+    await second.write((b"k", b"aborted, too"))
+    await first.write((b"k", b"open"))
+    read, run = Read(topic, 0, 0, 1 << 20, committed=True), engine.storage.run
+    await engine.log.read([read], max_bytes=1 << 20)
+
+    async def again(*words: Any, **options: Any) -> Any:
+        monkeypatch.undo()
+        await second.end(commit=False)
+        return await run(*words, **options)
+
+    monkeypatch.setattr(engine.storage, "run", lambda *words, **more: asyncio.ensure_future(again(*words, **more)))
+    [result] = await engine.log.read([read], max_bytes=1 << 20)
+    assert isinstance(result, ReadResult)
+    assert (len(result.batches), [each.first_offset for each in result.aborted]) == (3, [0, 2])
+
+
 async def test_after_a_wait_only_a_transaction_needs_a_request(valkey: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The reply to a duplicate has the log end, but not the transaction that another worker has begun."""
     monkeypatch.setattr(reading, "PROVEN_S", 60)
