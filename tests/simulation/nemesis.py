@@ -169,8 +169,12 @@ class Nemesis:
         self._redis.used_share = 0
 
     async def flush_scripts(self) -> None:
+        """A script that is sent again runs after the commands behind it. One flush would rarely show what follows."""
         self._begin("flush-scripts", "redis")
         self._redis.flush_scripts()
+        self._redis.keeps_scripts = False
+        await self._hold()
+        self._redis.keeps_scripts = True
 
     def _begin(self, name: str, target: str, **more: Any) -> None:
         self.counts[name] += 1

@@ -40,15 +40,16 @@ class Client(Protocol):
 class Redis(MemoryServer):
     """The master.
 
-    offset      grows with each write
-    used_share  of its memory
-    acked       up to where the replica has confirmed the writes; None while it confirms all at once
-    on_acked    is called when that changes
+    offset         grows with each write
+    used_share     of its memory
+    acked          up to where the replica has confirmed the writes; None while it confirms all at once
+    on_acked       is called when that changes
+    keeps_scripts  if False, it forgets each script that it has run
     """
 
     def __init__(self) -> None:
         super().__init__(lambda: time.time_ns() // 1_000_000)
-        self.offset, self.used_share, self.has_replica = 1, 0.0, True
+        self.offset, self.used_share, self.has_replica, self.keeps_scripts = 1, 0.0, True, True
         self.acked: int | None = None
         self.on_acked: Callable[[], None] = lambda: None
         self.publish = self._publish
@@ -126,7 +127,8 @@ class Redis(MemoryServer):
             case [b"EVALSHA", sha, count, *rest]:
                 if sha not in self._scripts:
                     raise RuntimeError("NOSCRIPT No matching script. Please use EVAL.")
-                return self.run(self._scripts[sha], rest[: int(count)], rest[int(count) :])
+                found = self._scripts[sha] if self.keeps_scripts else self._scripts.pop(sha)
+                return self.run(found, rest[: int(count)], rest[int(count) :])
             case [b"EVAL", source, *rest]:
                 if source.startswith(b"#!lua") and self.is_full:
                     raise RuntimeError(OOM)

@@ -245,7 +245,8 @@ class QueueChecker:
     def _master_fails(self, at: float) -> bool:
         """Whether a failover can have lost a delivery of that time. Then the member before it still has the job."""
         return any(
-            begin < at < end and name != "pause-member" and WORKER not in name for begin, end, name, _ in self._disturbed
+            begin < at < end and name != "pause-member" and WORKER not in name
+            for begin, end, name, _ in self._disturbed
         )
 
     # --- the passes ------------------------------------------------------------------------------------------
