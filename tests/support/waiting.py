@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
-from collections.abc import Awaitable, Callable
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 STEP_S = 0.005
@@ -32,3 +34,24 @@ async def at_best_within(limit_s: float, attempt: Callable[[], Awaitable[float]]
         if took_s[-1] < limit_s:
             return
     raise AssertionError(f"no attempt took less than {limit_s} s: {took_s}")
+
+
+@contextlib.asynccontextmanager
+async def stalls() -> AsyncIterator[list[float]]:
+    """Note the seconds of each time in this block for which the event loop did not run, as on a busy machine."""
+    found: list[float] = []
+    awake_s = time.monotonic()
+
+    def note() -> None:
+        nonlocal awake_s
+        before_s, awake_s = awake_s, time.monotonic()
+        if awake_s - before_s > 0.05:
+            found.append(awake_s - before_s)
+
+    watching = asyncio.create_task(until(note, 3_600))
+    try:
+        yield found
+    finally:
+        note()
+        watching.cancel()
+        await asyncio.wait([watching])

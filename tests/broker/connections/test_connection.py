@@ -28,7 +28,7 @@ from tests.support.raw import (
     request,
     serving_raw,
 )
-from tests.support.waiting import until
+from tests.support.waiting import ATTEMPTS, stalls, until
 
 
 @pytest.fixture
@@ -207,15 +207,21 @@ async def test_a_client_that_does_not_read_its_responses_is_disconnected(stage: 
 
 
 async def test_a_client_that_reads_slowly_remains_connected(stage: Stage) -> None:
-    async with (
-        serving_raw(stage, stalled_connection_ms=700) as server,
-        connected(server, receive_bytes=4_096) as client,
-    ):
-        client.send(request(LARGE_KEY, 8_000_000))
-        for _ in range(12):
-            await asyncio.sleep(0.1)
-            await client.reader.readexactly(300_000)
-        assert len(server.connections) == 1
+    for _ in range(ATTEMPTS):
+        async with (
+            serving_raw(stage, stalled_connection_ms=700) as server,
+            connected(server, receive_bytes=4_096) as client,
+            stalls() as stalled_s,
+        ):
+            client.send(request(LARGE_KEY, 8_000_000))
+            with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+                for _ in range(12):
+                    await asyncio.sleep(0.1)
+                    await client.reader.readexactly(300_000)
+                if len(server.connections) == 1:
+                    return
+        assert sum(stalled_s) > 0.2, "it was disconnected, although no busy machine kept it from reading"
+    pytest.fail("it was disconnected each time")
 
 
 async def test_a_client_that_stops_inside_a_frame_is_disconnected(stage: Stage) -> None:

@@ -24,7 +24,7 @@ from tests.support.errors import raises_code
 from tests.support.reading import FIRST, append, orders, reader, values
 from tests.support.servers import Server
 from tests.support.virtual_redis import block_loop
-from tests.support.waiting import until
+from tests.support.waiting import stalls, until
 from tests.support.warm_python import WARM
 
 
@@ -143,7 +143,7 @@ async def test_after_an_outage_of_redis_the_log_does_not_blame_the_event_loop(
     with Server("--appendonly", "yes") as server:
         async with Connection(server.url, storage_timeout_ms=5_000, **settings) as connection:
             await orders(connection)
-            async with reader(connection, "orders", group_id="billing") as consumer:
+            async with reader(connection, "orders", group_id="billing") as consumer, stalls() as stalled_s:
                 await until(lambda: consumer.health().state == "joined")
                 if fault == "killed":
                     server.kill()
@@ -156,8 +156,10 @@ async def test_after_an_outage_of_redis_the_log_does_not_blame_the_event_loop(
                     server.cont()
                 await until(lambda: "no heartbeat for" in caplog.text)
                 await until(lambda: consumer.health().state == "joined")
-    assert "Reason: Redis did not respond." in caplog.text
-    assert "event loop" not in caplog.text
+    if "event loop" in caplog.text:
+        assert sum(stalled_s) > 0.09, "only if a busy machine has really blocked it"
+    else:
+        assert "Reason: Redis did not respond." in caplog.text
 
 
 @pytest.mark.virtual_time

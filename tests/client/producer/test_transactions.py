@@ -22,6 +22,12 @@ async def committed(connection: Connection, *topics: str) -> list[Any]:
         found = [each.value for each in await consumer.getmany(10_000, timeout_ms=300)]
         while more := await consumer.getmany(10_000, timeout_ms=50):
             found += [each.value for each in more]
+        async with asyncio.timeout(30):  # on a busy machine, a poll can time out before the end
+            while not consumer.assignment():
+                found += [each.value for each in await consumer.getmany(10_000, timeout_ms=50)]
+            for partition, end in (await consumer.end_offsets()).items():
+                while await consumer.position(partition) < end:
+                    found += [each.value for each in await consumer.getmany(10_000, timeout_ms=50)]
         return sorted(found)
 
 

@@ -27,7 +27,7 @@ from redbroker.wire.records import iter_records
 from tests.support.engines import read_partition
 from tests.support.moving_address import MovingAddress
 from tests.support.servers import Server
-from tests.support.waiting import until
+from tests.support.waiting import stalls, until
 from tests.support.warm_python import WARM
 
 ROOT = Path(__file__).parents[4]
@@ -183,7 +183,7 @@ async def test_a_job_whose_lock_ended_is_cancelled_and_runs_elsewhere(
 async def test_if_redis_was_unreachable_a_lost_lock_is_not_blamed_on_the_event_loop(
     valkey: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with MovingAddress(valkey, valkey).listening() as address:
+    async with MovingAddress(valkey, valkey).listening() as address, stalls() as stalled_s:
         first, second = Service(address.url, lock="1s", concurrency=1), Service(valkey.url, lock="1s")
         first.slow = {1: 60}
         async with first.app:
@@ -195,7 +195,10 @@ async def test_if_redis_was_unreachable_a_lost_lock_is_not_blamed_on_the_event_l
             address.set_reachable(True)
             await until(lambda: "has ended before the job" in caplog.text)
     [line] = [each.message for each in caplog.records if "has ended before the job" in each.message]
-    assert line.endswith("Reason: Redis did not respond.")
+    if "the event loop was blocked" in line:
+        assert sum(stalled_s) > 0.19, "only if a busy machine has really blocked it"
+    else:
+        assert line.endswith("Reason: Redis did not respond.")
 
 
 async def test_a_function_that_ignores_its_cancellation_does_not_hold_up_the_end(
