@@ -80,7 +80,8 @@ def library(name: str) -> Any:
 def mock_client(url: str | None = None) -> Any:
     """Return the registry in memory that has this URL; without one, a new registry."""
     if url not in MOCKS:
-        client = library("confluent_kafka.schema_registry").SchemaRegistryClient.new_client({"url": "mock://"})
+        config = {"url": "mock://", "ssl.ca.location": False}  # otherwise each one loads all CA certificates
+        client = library("confluent_kafka.schema_registry").SchemaRegistryClient.new_client(config)
         return client if url is None else MOCKS.setdefault(url, client)
     return MOCKS[url]
 
