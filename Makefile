@@ -17,7 +17,7 @@ demo: .venv/.demo   ## send real flights through real clients while a worker is 
 	@$(PY) -m examples.demo $(if $(KEEP),--keep) $(ARGS)
 
 # Tests often wait, so that eight processes use two cores. Each takes whole files, whose tests share servers.
-test: .venv/.compiled ## run all tests; ARGS="-k fetch": run some
+test: .venv/.compiled ## run the tests, except the long ones and the client matrix; ARGS="-k fetch": run some
 	@$(PY) -m pytest -n 8 --dist loadfile $(ARGS)
 
 # Otherwise each of these processes would compile all tests. An error shows again when they run.

@@ -146,7 +146,9 @@ def _after_faults(stage: Stage, bucket: Path) -> Iterator[tuple[str, str]]:
     assert stage.worker.http is not None
     stage.worker.broker.leaving = True
     for path in ("/livez", "/readyz", "/healthz"):
-        response = httpx.get(f"http://127.0.0.1:{stage.worker.http.port}{path}", timeout=20, trust_env=False)
+        response = httpx.get(
+            f"http://127.0.0.1:{stage.worker.http.port}{path}", timeout=20, trust_env=False, verify=False
+        )
         yield f"GET {path} of a worker that stops", str(response.status_code)
     for path in bucket.glob("*/log/*/*/*"):
         path.unlink()
@@ -177,7 +179,7 @@ def _ready(worker: Server) -> Iterator[tuple[str, str]]:
 
 def _http(url: str) -> Iterator[tuple[str, str]]:
     for path in ("/livez", "/readyz", "/healthz", "/metrics"):
-        response = httpx.get(url + path, timeout=20, trust_env=False)
+        response = httpx.get(url + path, timeout=20, trust_env=False, verify=False)
         yield f"GET {path}", str(response.status_code)
         if path == "/healthz":
             yield from _values("GET /healthz ", response.json())

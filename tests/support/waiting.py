@@ -5,22 +5,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import itertools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
-STEP_S = 0.005
+STEP_S, LATER_STEP_S, QUICK_STEPS = 0.005, 0.02, 40
 ATTEMPTS = 5
 
 
 async def until(condition: Callable[[], Any], timeout_s: float = 30) -> None:
     """Wait until the condition is true. It may be a coroutine function. Raise TimeoutError if it remains false."""
     async with asyncio.timeout(timeout_s):
-        while True:
+        for step in itertools.count():
             holds = condition()
             if await holds if inspect.isawaitable(holds) else holds:
                 return
-            await asyncio.sleep(STEP_S)
+            await asyncio.sleep(STEP_S if step < QUICK_STEPS else LATER_STEP_S)
 
 
 async def at_best_within(limit_s: float, attempt: Callable[[], Awaitable[float]]) -> None:

@@ -10,6 +10,7 @@ program takes the fixture `new_python`.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import inspect
 import json
@@ -43,7 +44,8 @@ def surroundings(environment: Any) -> tuple[object, ...]:
 class Forks:
     """The process of `tests.support.fork_server`. It starts with the first request, and ends with this process."""
 
-    def __init__(self) -> None:
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._otherwise = folder, subprocess.Popen._execute_child
         self.surroundings = surroundings(os.environ)
         self._environment, self._lock = dict(os.environ), threading.Lock()
         self._server: subprocess.Popen[bytes] | None = None
@@ -68,7 +70,7 @@ class Forks:
         self._requests, its_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with its_end:
             self._server = subprocess.Popen(
-                [sys.executable, "-m", "tests.support.fork_server", str(its_end.fileno())], cwd=ROOT,
+                [sys.executable, "-m", "tests.support.fork_server", str(its_end.fileno())], cwd=self._folder,
                 env=self._environment, pass_fds=[its_end.fileno()], stdin=-1, stdout=-1, stderr=-1,
             )  # fmt: skip
 
@@ -90,10 +92,10 @@ class Forks:
             not (is_ours or tuple(words[:2]) == WARM)
             or any(given[name] for name in NOT_FOR_FORKS)
             or any(map(os.isatty, streams))
-            or (folder / "redbroker").resolve() != ROOT / "redbroker"  # another version
+            or (folder / "redbroker").resolve() != (self._folder / "redbroker").resolve()  # another version
             or surroundings(environment) != self.surroundings
         ):
-            return execute_child(process, *arguments)
+            return self._otherwise(process, *arguments)
         request = {name: given[name] for name in ("gid", "start_new_session", "process_group")} | {
             "words": words[1 if is_ours else 2 :],
             "environment": {os.fsdecode(name): os.fsdecode(value) for name, value in environment.items()},
@@ -103,18 +105,21 @@ class Forks:
         return process._close_pipe_fds(*ends)
 
 
+@contextlib.contextmanager
+def forking(folder: Path, *, at_once: bool = False) -> Iterator[None]:
+    """In this block, programs with the `redbroker` of this folder are forks. It must also have `tests`."""
+    with pytest.MonkeyPatch.context() as patch, contextlib.closing(Forks(folder)) as server:
+        if sys.platform == "linux":
+            if at_once:
+                server.start()
+            patch.setattr(subprocess.Popen, "_execute_child", lambda *arguments: server.execute_child(*arguments))
+        yield
+
+
 @pytest.fixture(scope="session", autouse=True)
 def forks(request: pytest.FixtureRequest) -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        if sys.platform != "linux":
-            yield
-            return
-        server = Forks()
-        if hasattr(request.config, "workerinput"):  # many tests follow, and the first one need not wait for it
-            server.start()
-        patch.setattr(subprocess.Popen, "_execute_child", lambda *arguments: server.execute_child(*arguments))
+    with forking(ROOT, at_once=hasattr(request.config, "workerinput")):  # the first of many tests need not wait for it
         yield
-        server.close()
 
 
 @pytest.fixture

@@ -14,6 +14,7 @@ from examples.clients import QUIET, create_topic
 from examples.load import Load
 from tests.support.later_version import lost_in, update
 from tests.support.servers import Server
+from tests.support.warm_python import forking
 from tests.support.worker_process import addresses_of, running_workers
 from tests.system.faults.checker import Policy
 from tests.system.faults.rolling import roll
@@ -53,7 +54,8 @@ def test_a_rolling_update_and_the_way_back_lose_nothing(tmp_path: Path) -> None:
         policy=Policy(faultless=True),
         released=version,
     )
-    outcome = run(plan, tmp_path / "history.jsonl", roll)
+    with forking(version.clients):
+        outcome = run(plan, tmp_path / "history.jsonl", roll)
     assert outcome.valid, (outcome.codes, outcome.verdict.findings)
     assert outcome.verdict.counts["faults"] == 2 * (plan.workers + 3)
     assert outcome.verdict.counts["handled"] > 100

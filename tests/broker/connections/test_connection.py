@@ -348,7 +348,7 @@ async def test_unread_responses_cannot_use_up_the_memory(stage: Stage) -> None:
             await until(lambda number=number: len(stage.started) == number)
         await until(lambda: len(server.connections) == 2)
         assert 30_000_000 < server.budget.unread_bytes <= 50_000_000
-        assert len((await client.response())[1]) > 20_000_000, "the last client is not affected"
+        assert len((await client.response(60))[1]) > 20_000_000, "the last client is not affected"
         await until(lambda: server.budget.unread_bytes < 25_000_000)
     await until(lambda: server.budget.unread_bytes == 0)
 

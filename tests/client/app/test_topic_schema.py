@@ -206,6 +206,7 @@ async def test_the_event_loop_runs_and_the_app_stops_while_the_registry_hangs(
         await until(lambda: seen == [Order(1, 5)])
 
 
+@pytest.mark.real_time("without the wait for a real registry, the handler must end within 0.5 s")
 @pytest.mark.parametrize("way", ["to", "exactly_once", "send", "ctx", "blocking"])
 async def test_a_handler_that_sends_waits_beyond_its_limits(valkey: Server, registry: HttpRegistry, way: str) -> None:
     app = app_of(valkey, registry, max_block_ms=200)
