@@ -49,7 +49,7 @@ class Follower(Waiter):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-            self._loop.call_soon(self._read, REPLY_ITERATIONS)
+            self._loop.call_soon(self._read, self.missing if result else 0, REPLY_ITERATIONS)
 
     def cancel(self) -> None:
         """End the wait without a result."""
@@ -67,8 +67,8 @@ class Follower(Waiter):
             self.cancel()
             self._done(None)
 
-    def _read(self, tries: int) -> None:
-        """Return what the readers get without a request to Redis."""
+    def _read(self, bytes_min: int, tries: int) -> None:
+        """Return what the readers get without a request to Redis, if it is enough."""
         if not self._readings:
             return  # cancelled
         now_s = self._loop.time()
@@ -76,7 +76,7 @@ class Follower(Waiter):
         for reading in self._readings:
             result = reading.cached_result(self._announcements) or reading.recent_result(now_s)
             if result is None and reading.partition.pending_calls and tries:
-                self._loop.call_soon(self._read, tries - 1)
+                self._loop.call_soon(self._read, bytes_min, tries - 1)
                 return
             if result is None:
                 break
@@ -85,7 +85,8 @@ class Follower(Waiter):
         if lost:
             for reading in self._readings:
                 reading.partition.subscription = 0  # the handler must not use the cached state either
+        is_enough = len(results) == len(self._readings) and sum([each.nbytes for each in results]) >= bytes_min
         try:
-            self._done(None if lost or len(results) < len(self._readings) else results)
+            self._done(results if is_enough and not lost else None)
         finally:
             self._announcements.leave(self)  # only now, because the consumer waits for its response

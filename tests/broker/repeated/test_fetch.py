@@ -379,6 +379,24 @@ async def test_both_ways_respond_at_once_if_the_worker_drains(server: Server, sh
         assert response.session_id and not response.error_code and short == [True]
 
 
+async def test_a_wait_continues_if_the_records_of_an_announcement_are_not_here_yet(server: Server) -> None:
+    """The announcement of an own append can arrive before its reply."""
+    size, announcements = len(a_batch(b"v")), server.engine.announcements
+    consumer = Consumer(server, min_bytes=2 * size)
+    await append(server.engine)
+    await append(server.engine)
+    await consumer.fetch(0)
+    for end in (2, 4):  # the second wait has no task
+        answer = asyncio.create_task(consumer.fetch(end))
+        assert await still_waits(answer, announcements)
+        await append(server.engine)
+        for waiting in server.broker.following:
+            waiting.announced(*next((channel, known + 2 * size) for channel, known in waiting.known.items()))
+        assert await still_waits(answer, announcements)
+        await append(server.engine)
+        assert len((await answer).records) == 2 * size
+
+
 async def test_a_wait_ends_when_there_are_enough_bytes(server: Server) -> None:
     size = len(a_batch(b"v"))
     consumer = Consumer(server, min_bytes=2 * size)
