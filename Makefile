@@ -16,13 +16,15 @@ help:            ## show this list
 demo: .venv/.demo   ## send real flights through real clients while a worker is killed; KEEP=1: leave it running
 	@$(PY) -m examples.demo $(if $(KEEP),--keep) $(ARGS)
 
-# Tests often wait, so that eight processes use two cores. Each takes whole files, whose tests share servers.
+# Tests often wait, so that six processes use two cores. Each takes whole files, whose tests share servers.
 test: .venv/.compiled ## run the tests, except the long ones and the client matrix; ARGS="-k fetch": run some
-	@$(PY) -m pytest -n 8 --dist loadfile $(ARGS)
+	@$(PY) -m pytest -n 6 --dist loadfile $(ARGS)
 
 # Otherwise each of these processes would compile all tests. An error shows again when they run.
 .venv/.compiled: .venv/.test
-	@echo "compiling the tests" >&2; $(PY) -m pytest --collect-only >/dev/null 2>&1; touch $@
+	@echo "compiling the tests" >&2
+	@for half in a-d e-z; do $(PY) -m pytest --collect-only --ignore-glob "tests/[$$half]*" >/dev/null 2>&1 & done; wait
+	@touch $@
 
 # Together, these tests use every dependency of users.
 LOWEST := $(addprefix tests/, \
