@@ -9,7 +9,6 @@ import socket
 import time
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from itertools import pairwise
 from statistics import median
 from typing import Any
 
@@ -28,6 +27,7 @@ from tests.support.background import running
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.servers import Server
 from tests.support.storages import impatient, opened
+from tests.support.waiting import ATTEMPTS
 
 TIMEOUT_S = 2.0
 HANG_S = TIMEOUT_S / 10
@@ -168,17 +168,18 @@ async def test_a_master_that_hangs_delays_only_the_first_read_of_others(spread: 
     with stopped(hanging):
         assert await spread.answered_without(hanging) == spread.others(hanging)
         assert HANG_S - TICK_S <= spread.took_s < HANG_MAX_S
-        took_s, missed = [], []
-        until_s = time.monotonic() + 2 * TIMEOUT_S  # meanwhile its connection is closed, and the next one hangs
-        while time.monotonic() < until_s:
-            assert spread.fails_at_once(hanging)
-            missed.append(await spread.answered() != spread.others(hanging))
-            took_s.append(spread.took_s)
-            await asyncio.sleep(0.01)
+        for _ in range(ATTEMPTS):  # on a busy machine, the others can be late, too
+            took_s, missed = [], 0
+            until_s = time.monotonic() + 2 * TIMEOUT_S  # meanwhile its connection is closed, and the next one hangs
+            while time.monotonic() < until_s:
+                assert spread.fails_at_once(hanging)
+                missed += await spread.answered() != spread.others(hanging)
+                took_s.append(spread.took_s)
+                await asyncio.sleep(0.01)
+            if missed <= len(took_s) // 20:
+                break
         assert median(took_s) < HANG_S / 2
-        # On a busy machine, the others can be late, too. Then all reads miss them until they reply.
-        assert sum(now and not before for before, now in pairwise([False, *missed])) <= len(missed) // 20
-        assert sum(missed) < len(missed) * 0.75
+        assert missed <= len(took_s) // 20
         for number in spread.others(hanging):
             await spread.append(number)
         assert await spread.answered_without(hanging, 1) == spread.others(hanging)
