@@ -468,10 +468,19 @@ async def test_workers_that_change_a_group_at_the_same_time_lose_no_member(valke
         engines = (one, two, three)
         members = [Member(engines[n % 3].groups, "g", f"m{n}") for n in range(30)]
 
+        async def retried(request: Any) -> None:
+            """As a client does, if its worker has lost the race too often."""
+            try:
+                await request()
+            except KafkaError as error:
+                if "Too many processes change group" not in error.message:
+                    raise
+                await request()
+
         async def live(member: Member, rounds: int) -> None:
             for _ in range(rounds):
-                await member.enter()
-                await member.groups.handle("g", LeaveGroup((Leave(member.member_id),)))
+                await retried(member.enter)
+                await retried(partial(member.groups.handle, "g", LeaveGroup((Leave(member.member_id),))))
                 member.member_id = ""
 
         await asyncio.gather(*(live(member, 3) for member in members))
