@@ -566,6 +566,7 @@ SABOTAGE = {
 
 
 @pytest.mark.long  # it checks the model
+@pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("what", SABOTAGE)
 def test_the_model_finds(place: Place, what: str) -> None:
     with contextlib.ExitStack() as stack:
