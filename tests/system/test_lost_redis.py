@@ -70,8 +70,8 @@ def lose(redis: Server) -> None:
     for path in redis.directory.rglob("*"):
         if path.is_file():
             path.unlink()
+    assert not any(path.is_file() for path in redis.directory.rglob("*"))  # a running worker soon writes keys again
     redis.start()
-    assert redis.command("DBSIZE") == 0
 
 
 def test_kafka_clients_continue_after_redis_was_lost(redis: Server, bucket: str) -> None:
