@@ -20,12 +20,12 @@ from bench.clients.secure import client_context
 from bench.contenders import REDBROKER, Running
 from bench.frames import api_versions_request
 from bench.servers import Server, free_port
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES, QuotaEntity, pack_quotas
 from redbroker.security.scram import Mechanism, derive
 from redbroker.security.users import field_of
+from redbroker.settings.config import Settings
 
 TOPICS, USER, PASSWORD = "secure", "bench", "benchmark"
 QUOTAS = {(QuotaEntity(user=USER), key): 1e12 for key in (PRODUCER_BYTES, CONSUMER_BYTES)}

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from docs import sdk_settings
 from redbroker.broker.api.__main__ import index, table
-from redbroker.config import Settings
-from redbroker.kafka_configs.tables import RULES
+from redbroker.settings.config import Settings
+from redbroker.settings.kafka_configs.tables import RULES
 
 DOCS = Path(__file__).parent
 BY_HAND = "<!-- `make docs` generates what stands above this line, and keeps what follows. -->\n"
@@ -35,7 +35,7 @@ def settings_page() -> str:
             "Times and sizes can have a unit: `30s`, `7d`, `512MiB`, `1.5GB`. An empty variable means that the",
             "setting is unset, except for texts such as `host`.",
             "",
-            "`make docs` generates this page from `redbroker/config.py` and `redbroker/cluster_rules.py`.",
+            "`make docs` generates this page from `config.py` and `cluster_rules.py` in `redbroker/settings/`.",
             "",
             "## Most workers need these",
             "",

@@ -6,11 +6,11 @@ import textwrap
 from collections.abc import Iterable
 from typing import Any
 
-from redbroker.client.app.config import AppConfig, StreamsConfig
+from redbroker.app.config import AppConfig, StreamsConfig
 from redbroker.client.config import STORAGE_SETTINGS, ClientConfig
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
-from redbroker.config import Settings
+from redbroker.settings.config import Settings
 
 STORAGE = [name for name in Settings.model_fields if name in STORAGE_SETTINGS]
 PRODUCER, CONSUMER, STREAMS = (
@@ -35,7 +35,7 @@ def page() -> str:
             "settings for one subscription. Both set these themselves:",
             f"{', '.join(f'`{name}`' for name in sorted(AppConfig.unavailable))}.",
             "",
-            "`make docs` generates this page from `redbroker/client` and `redbroker/config.py`.",
+            "`make docs` generates this page from `redbroker/client` and `redbroker/settings/config.py`.",
             "",
             "## Producers",
             "",

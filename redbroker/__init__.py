@@ -8,20 +8,25 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.earlier_names import keep_import_paths
+
 if TYPE_CHECKING:
+    from redbroker.app.app import RedBroker as RedBroker
+    from redbroker.app.calls.context import Context as Context
+    from redbroker.app.calls.log_fields import add_log_fields as add_log_fields
+    from redbroker.app.handlers.batch_context import BatchContext as BatchContext
+    from redbroker.app.handlers.batch_context import BatchRecord as BatchRecord
+    from redbroker.app.jobs.function import JobFunction as JobFunction
+    from redbroker.app.jobs.job import Job as Job
+    from redbroker.app.jobs.job import TryAgain as TryAgain
+    from redbroker.app.jobs.job_results import JobError as JobError
+    from redbroker.app.jobs.sent_job import JobStatus as JobStatus
+    from redbroker.app.jobs.sent_job import SentJob as SentJob
+    from redbroker.app.retries import Retry as Retry
+    from redbroker.base.errors import ErrorCode as ErrorCode
+    from redbroker.base.errors import KafkaError as KafkaError
+    from redbroker.base.types import TopicPartition as TopicPartition
     from redbroker.client.admin import Admin as Admin
-    from redbroker.client.app.app import RedBroker as RedBroker
-    from redbroker.client.app.batch_context import BatchContext as BatchContext
-    from redbroker.client.app.batch_context import BatchRecord as BatchRecord
-    from redbroker.client.app.context import Context as Context
-    from redbroker.client.app.log_fields import add_log_fields as add_log_fields
-    from redbroker.client.app.queues.function import JobFunction as JobFunction
-    from redbroker.client.app.queues.job import Job as Job
-    from redbroker.client.app.queues.job import TryAgain as TryAgain
-    from redbroker.client.app.queues.job_results import JobError as JobError
-    from redbroker.client.app.queues.sent_job import JobStatus as JobStatus
-    from redbroker.client.app.queues.sent_job import SentJob as SentJob
-    from redbroker.client.app.retries import Retry as Retry
     from redbroker.client.connection import Connection as Connection
     from redbroker.client.consumer.config import RebalanceListener as RebalanceListener
     from redbroker.client.consumer.consumer import Consumer as Consumer
@@ -36,21 +41,18 @@ if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord as ConsumerRecord
     from redbroker.client.types import OffsetAndMetadata as OffsetAndMetadata
     from redbroker.client.types import Sent as Sent
-    from redbroker.config import SettingsError as SettingsError
-    from redbroker.errors import ErrorCode as ErrorCode
-    from redbroker.errors import KafkaError as KafkaError
     from redbroker.schemas.avro import Avro as Avro
     from redbroker.schemas.json_schema import JsonSchema as JsonSchema
     from redbroker.schemas.protobuf import Protobuf as Protobuf
+    from redbroker.settings.config import SettingsError as SettingsError
     from redbroker.streams.operators.process import KeyContext as KeyContext
     from redbroker.streams.stream import Stream as Stream
     from redbroker.streams.table import Table as Table
-    from redbroker.streams.windowed_key import WindowedKey as WindowedKey
+    from redbroker.streams.values.windowed_key import WindowedKey as WindowedKey
     from redbroker.streams.windows import hopping as hopping
     from redbroker.streams.windows import session as session
     from redbroker.streams.windows import sliding as sliding
     from redbroker.streams.windows import tumbling as tumbling
-    from redbroker.types import TopicPartition as TopicPartition
 
 __version__ = "0.7.0"
 
@@ -58,47 +60,49 @@ HOMES = {
     "Aborted": "redbroker.client.errors",
     "Admin": "redbroker.client.admin",
     "Avro": "redbroker.schemas.avro",
-    "BatchContext": "redbroker.client.app.batch_context",
-    "BatchRecord": "redbroker.client.app.batch_context",
+    "BatchContext": "redbroker.app.handlers.batch_context",
+    "BatchRecord": "redbroker.app.handlers.batch_context",
     "BufferFullError": "redbroker.client.errors",
     "Connection": "redbroker.client.connection",
     "Consumer": "redbroker.client.consumer.consumer",
     "ConsumerRecord": "redbroker.client.types",
-    "Context": "redbroker.client.app.context",
+    "Context": "redbroker.app.calls.context",
     "Delivery": "redbroker.client.producer.delivery",
     "DeliveryError": "redbroker.client.errors",
     "DeserializationError": "redbroker.client.errors",
     "Fenced": "redbroker.client.errors",
-    "ErrorCode": "redbroker.errors",
-    "Job": "redbroker.client.app.queues.job",
-    "JobError": "redbroker.client.app.queues.job_results",
-    "JobFunction": "redbroker.client.app.queues.function",
-    "JobStatus": "redbroker.client.app.queues.sent_job",
+    "ErrorCode": "redbroker.base.errors",
+    "Job": "redbroker.app.jobs.job",
+    "JobError": "redbroker.app.jobs.job_results",
+    "JobFunction": "redbroker.app.jobs.function",
+    "JobStatus": "redbroker.app.jobs.sent_job",
     "JsonSchema": "redbroker.schemas.json_schema",
-    "KafkaError": "redbroker.errors",
+    "KafkaError": "redbroker.base.errors",
     "KeyContext": "redbroker.streams.operators.process",
     "OffsetAndMetadata": "redbroker.client.types",
     "Producer": "redbroker.client.producer.producer",
     "Protobuf": "redbroker.schemas.protobuf",
     "RebalanceListener": "redbroker.client.consumer.config",
-    "RedBroker": "redbroker.client.app.app",
-    "Retry": "redbroker.client.app.retries",
+    "RedBroker": "redbroker.app.app",
+    "Retry": "redbroker.app.retries",
     "Sent": "redbroker.client.types",
-    "SentJob": "redbroker.client.app.queues.sent_job",
+    "SentJob": "redbroker.app.jobs.sent_job",
     "SerializationError": "redbroker.client.errors",
-    "SettingsError": "redbroker.config",
+    "SettingsError": "redbroker.settings.config",
     "Stream": "redbroker.streams.stream",
     "Table": "redbroker.streams.table",
-    "TopicPartition": "redbroker.types",
-    "TryAgain": "redbroker.client.app.queues.job",
-    "WindowedKey": "redbroker.streams.windowed_key",
-    "add_log_fields": "redbroker.client.app.log_fields",
+    "TopicPartition": "redbroker.base.types",
+    "TryAgain": "redbroker.app.jobs.job",
+    "WindowedKey": "redbroker.streams.values.windowed_key",
+    "add_log_fields": "redbroker.app.calls.log_fields",
     "hopping": "redbroker.streams.windows",
     "session": "redbroker.streams.windows",
     "sliding": "redbroker.streams.windows",
     "tumbling": "redbroker.streams.windows",
 }
 """The module of each public name."""
+
+keep_import_paths(__name__)
 
 
 def __getattr__(name: str) -> Any:

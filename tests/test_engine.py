@@ -11,14 +11,14 @@ import time
 import anyio
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.assembly import new_cluster_id
-from redbroker.engine.cluster.producer_ids import TRANSACTIONAL_FROM
 from redbroker.engine.log.log import Append, Read
+from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
 from redbroker.engine.startup import wait_for_storage
 from redbroker.engine.storage import StorageError
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.engine.redis.replicated import BINARIES
 from tests.support.engines import records_in

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 
-from redbroker.config import COMMANDS_ONLY, WORKERS_ONLY, Settings
+from redbroker.base.errors import ErrorCode
 from redbroker.engine import keys
 from redbroker.engine.scripts import HEADER, LUA, contract, libraries
-from redbroker.errors import ErrorCode
+from redbroker.settings.config import COMMANDS_ONLY, WORKERS_ONLY, Settings
 
 ROOT = Path(__file__).parents[1]
 OURS = ("redbroker", "workers", "tests", "bench", "examples", "docs", "grafana")
@@ -158,7 +158,9 @@ def test_the_rule_finds_each_way_to_install_from_an_index() -> None:
     assert not from_an_index('pip install ".[tier]"\nredbroker dev\npip install ./redbroker')
 
 
-@for_each([path for path in MODULES if ROOT / "redbroker" in path.parents and path != ROOT / "redbroker" / "errors.py"])
+@for_each(
+    [path for path in MODULES if ROOT / "redbroker" in path.parents and path != ROOT / "redbroker/base/errors.py"]
+)
 def test_messages_take_the_command_that_installs_from_one_place(path: Path) -> None:
     assert not re.search(r"\bpip[\d.x]*\b", path.read_text()), "use errors.install_fix"
 
@@ -196,7 +198,7 @@ def test_every_setting_is_used() -> None:
 
 def test_only_workers_read_the_settings_of_workers() -> None:
     """The SDK accepts all other settings, so it must use them."""
-    folders = ("engine", "machines", "client")
+    folders = ("engine", "machines", "client", "app")
     files = [path for each in folders for path in (ROOT / "redbroker" / each).rglob("*.py")]
     code = "\n".join(path.read_text() for path in files if path.parent.name != "tier")  # only workers copy
     shared = Settings.model_fields.keys() & set(re.findall(r"settings\.(\w+)", code))

@@ -10,7 +10,7 @@ import pytest
 
 SUITE = """
 import pytest
-from redbroker.client.app.app import RedBroker
+from redbroker.app.app import RedBroker
 
 @pytest.mark.parametrize("number", [1, 2])
 @pytest.mark.anyio

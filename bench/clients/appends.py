@@ -15,10 +15,10 @@ import uvloop
 
 from bench.clients import PARTITIONS, percentile, run
 from bench.frames import one_record_batch
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append, Appended
+from redbroker.engine.metadata.topic import Topic
+from redbroker.settings.config import Settings
 
 WARM_UP_SECONDS = 0.5
 

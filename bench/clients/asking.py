@@ -19,9 +19,9 @@ from bench.clients import PARTITIONS, run
 from bench.clients.replication_id import ASKING
 from bench.clients.turns import compare, turn
 from bench.frames import one_record_batch
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.scripts import Script, script
+from redbroker.settings.config import Settings
 
 CONSTANT = "local info = 'master_replid:' .. stored_rid .. 'state=online,offset=0,lag=0'\n"
 

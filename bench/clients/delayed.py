@@ -9,11 +9,11 @@ from typing import Any
 import uvloop
 
 from bench.clients import percentile, run
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records
 
 WAITING, SOON = 1_000_000, 2_000

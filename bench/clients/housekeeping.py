@@ -17,10 +17,10 @@ from typing import Any
 import uvloop
 
 from bench.clients import percentile, run
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append, Appended
+from redbroker.engine.metadata.topic import Topic
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 
 APPENDS_PER_S = 400

@@ -8,10 +8,10 @@ from typing import Any
 import uvloop
 
 from bench.clients import run
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 
 LOCKED, CALLS = 2_000, 1_000

@@ -16,10 +16,10 @@ import uvloop
 from bench.clients import PARTITIONS, run
 from bench.clients.turns import Cost, compare, turn
 from bench.frames import one_record_batch
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Read, ReadResult
+from redbroker.engine.metadata.topic import Topic
+from redbroker.settings.config import Settings
 
 MORE_THAN_COMES = 1 << 50
 READ_BYTES = 1 << 20

@@ -15,9 +15,9 @@ import redis
 
 from bench.clients import run
 from bench.frames import one_record_batch
+from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.scripts import script
-from redbroker.types import TopicPartition
 
 TURNS = 8
 PIPELINE = 500

@@ -19,7 +19,7 @@ import uvloop
 
 from bench.clients.orders import WINDOW_MS
 from redbroker import RedBroker, TopicPartition, tumbling
-from redbroker.client.app.streams import StreamRunner
+from redbroker.app.streams.runner import StreamRunner
 
 SESSION_MS = 3_000
 start_tasks = StreamRunner.on_assigned

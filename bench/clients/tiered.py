@@ -14,8 +14,8 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 from bench.clients import READY_SECONDS_MAX, run
 from bench.clients.produce import produce
 from bench.servers import cpu_seconds
-from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.settings.config import Settings
 
 COPY_SECONDS_MAX = 120.0
 TIERED = {"remote.storage.enable": "true", "local.retention.ms": "1000"}

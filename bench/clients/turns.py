@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 from bench.clients import PARTITIONS
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append, Appended
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.storage import parse_info
 
 TURNS = 40

@@ -14,10 +14,10 @@ from typing import Any
 from bench.contenders import REDBROKER, Running
 from bench.servers import Server, free_port
 from redbroker import __version__
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
+from redbroker.engine.metadata.topic import Topic
 from redbroker.operations.port.channel import Channel
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.tiered import tiered_engine
 

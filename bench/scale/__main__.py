@@ -28,21 +28,21 @@ from bench.contenders import valkey_binary
 from bench.frames import compact, flexible_request
 from bench.scale.masters import Load, Master, cluster
 from bench.servers import resident_megabytes
+from redbroker.base.types import portions
 from redbroker.broker.listeners import listeners_of
 from redbroker.broker.quotas import EXCHANGE_S
 from redbroker.broker.server import serving
 from redbroker.broker.shared_settings import shared_settings
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.demands import exchange_demands
-from redbroker.engine.cluster.features import ANNOUNCED
-from redbroker.engine.cluster.list_copy import SPREAD, whole_list_s
-from redbroker.engine.cluster.workers import NODES_MAX
 from redbroker.engine.groups.maintenance import REFRESH_S
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import MetaKeys
+from redbroker.engine.metadata.demands import exchange_demands
+from redbroker.engine.metadata.features import ANNOUNCED
+from redbroker.engine.metadata.list_copy import SPREAD, whole_list_s
+from redbroker.engine.metadata.workers import NODES_MAX
 from redbroker.engine.scripts import script
-from redbroker.types import portions
+from redbroker.settings.config import Settings
 
 TOPIC_PARTITIONS = 100
 AT_ONCE = 100

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 
 from bench.scale.masters import exact_cpu_seconds
-from redbroker.background import Tasks
+from redbroker.base.background import Tasks
 from redbroker.engine.quorum.changes import newest_status
 from redbroker.engine.redis.discovery import discover
 from redbroker.engine.redis.target import parse_target

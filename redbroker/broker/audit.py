@@ -18,7 +18,7 @@ A client chooses the names in its requests, so it could fill the log. After `LIN
 only counted until the next line with the event "omitted". One user can cause `CLIENT_LINES_MAX` of them, from all its
 addresses together.
 
-The newest lines are also stored in Redis, for the console (engine/cluster/stored_audit.py).
+The newest lines are also stored in Redis, for the console (engine/audit/stored_audit.py).
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
-from redbroker.engine.cluster.stored_audit import VALUE_CHARACTERS_MAX, Line, Part, StoredAudit
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
+from redbroker.engine.audit.stored_audit import VALUE_CHARACTERS_MAX, Line, Part, StoredAudit
 from redbroker.metrics import Text, labelled
 from redbroker.security.changes import described
 

@@ -10,16 +10,16 @@ import logging
 import shlex
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.listeners import checks_acls, named_listeners
-from redbroker.errors import ErrorCode
 from redbroker.security.acls import ANY_NAME, CLUSTER_NAME, AclBinding, AclRules, Operation, ResourceType, unpack_acls
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from redbroker.broker.session import Session
-    from redbroker.config import Settings
     from redbroker.engine import Engine
+    from redbroker.settings.config import Settings
 
 __all__ = ["CLUSTER_NAME", "AclAuthorizer", "Authorizer", "Operation", "ResourceType", "Right", "authorizer_for"]
 

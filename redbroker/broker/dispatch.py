@@ -14,14 +14,14 @@ import logging
 from time import perf_counter
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import APIS, Api, Codec, ErrorFields, find
 from redbroker.broker.authorizer import CLUSTER_NAME
 from redbroker.broker.logins.login import Login
 from redbroker.broker.request_context import Broker, RequestContext
 from redbroker.broker.session import CloseConnection, Session
 from redbroker.broker.state.connection_state import ConnectionState
-from redbroker.engine.cluster.creators import CREATOR
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.creators import CREATOR
 from redbroker.wire.frame import RESPONSE_FRAME_HEAD, RESPONSE_HEAD, Buffer, peek, read_request_header
 from redbroker.wire.primitives import MalformedMessage
 

@@ -16,11 +16,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from redbroker.config import SettingsError
 from redbroker.security.addresses import is_loopback
+from redbroker.settings.config import SettingsError
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 __all__ = [
     "Listener", "advertised_hosts", "checks_acls", "console_mode", "http_listener", "listeners_of", "needs_no_login",

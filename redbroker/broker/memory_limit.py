@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 CGROUP_FILES = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")  # version 2, version 1
 RECENT_SHARE, RECENT_BYTES_MAX = 16, 1 << 30

@@ -24,12 +24,12 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import anyio
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.folded_log import FoldedLog
 from redbroker.broker.logins.login import Login
 from redbroker.broker.session import Session
-from redbroker.engine.cluster.demands import exchange_demands
 from redbroker.engine.keys import MetaKeys
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.folded_log import FoldedLog
+from redbroker.engine.metadata.demands import exchange_demands
 from redbroker.metrics import Text, labelled
 from redbroker.security.quota_rates import PAUSE_S_MAX, Allowance, fair_part
 from redbroker.security.quotas import (
@@ -47,8 +47,8 @@ from redbroker.security.quotas import (
 )
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine import Engine
+    from redbroker.settings.config import Settings
 
 __all__ = ["Quotas"]
 

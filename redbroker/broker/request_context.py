@@ -12,6 +12,9 @@ import logging
 from collections.abc import Awaitable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
+from redbroker.base.errors import KafkaError
+from redbroker.base.folded_log import FoldedLog
+from redbroker.base.timeouts import timeout
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, Operation, ResourceType, Right
 from redbroker.broker.logins.login import Login, Logins
@@ -23,19 +26,16 @@ from redbroker.broker.state.encoded_topics import EncodedTopics
 from redbroker.broker.state.frame_budget import FrameBudget
 from redbroker.broker.state.leader_epochs import LeaderEpochs
 from redbroker.broker.state.share_sessions import ShareSessions
-from redbroker.errors import KafkaError
-from redbroker.folded_log import FoldedLog
 from redbroker.metrics import Metrics
 from redbroker.security.changes import described
-from redbroker.timeouts import timeout
 
 if TYPE_CHECKING:
     from redbroker.broker.logins.client_certificates import ClientCertificates
     from redbroker.broker.state.fetch_sessions import FetchContext, FetchSessions
-    from redbroker.config import Settings
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.security import Fields
     from redbroker.engine.log.following import Follower
+    from redbroker.engine.metadata.security import Fields
+    from redbroker.settings.config import Settings
 
 T = TypeVar("T")
 

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import anyio
 
+from redbroker.base.errors import KafkaError
 from redbroker.broker.authorizer import authorizer_for
 from redbroker.broker.connections.connection import ClientConnection
 from redbroker.broker.connections.frames import SCRATCH_BYTES
@@ -37,16 +38,15 @@ from redbroker.broker.request_context import Broker
 from redbroker.broker.shared_settings import shared_settings
 from redbroker.broker.state.fetch_sessions import FetchSessions
 from redbroker.broker.state.frame_budget import FrameBudget
-from redbroker.engine.cluster.workers import CLUSTER_ID
+from redbroker.engine.metadata.workers import CLUSTER_ID
 from redbroker.engine.startup import wait_for_storage
-from redbroker.errors import KafkaError
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from redbroker.broker.http.server import HttpServer
-    from redbroker.config import Settings
     from redbroker.engine import Engine
+    from redbroker.settings.config import Settings
 
 __all__ = ["Server", "serving"]
 

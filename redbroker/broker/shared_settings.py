@@ -13,7 +13,7 @@ from redbroker.broker.listeners import checks_acls
 
 if TYPE_CHECKING:
     from redbroker.broker.listeners import Listener
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 SHARED = (
     "super_users", "allow_everyone_if_no_acl_found", "tls_principal_mapping_rules", "sasl_secrets_without_tls",

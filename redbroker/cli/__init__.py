@@ -64,8 +64,8 @@ def main(words: list[str] | None = None) -> NoReturn:
 
 def _advise(failure: BaseException | None) -> None:
     """Add to typer's error what to type instead of a word of Kafka's tools."""
+    from redbroker.base.logs import report
     from redbroker.cli.habits import advice
-    from redbroker.logs import report
 
     if sentence := advice(failure):
         report(sentence)
@@ -73,8 +73,8 @@ def _advise(failure: BaseException | None) -> None:
 
 def _report(failure: Exception) -> int:
     """Print an expected failure as one sentence and return the exit code; raise anything else with its traceback."""
-    from redbroker.errors import UsageError
-    from redbroker.logs import report
+    from redbroker.base.errors import UsageError
+    from redbroker.base.logs import report
 
     reason = expected(failure)
     notes = getattr(reason, "__notes__", ())
@@ -84,8 +84,8 @@ def _report(failure: Exception) -> int:
 
 def expected(failure: Exception) -> Exception:
     """Return the failure whose message is a sentence for the user. Raise `failure` if it is no such failure."""
-    from redbroker.config import SettingsError
-    from redbroker.errors import KafkaError, UsageError
+    from redbroker.base.errors import KafkaError, UsageError
+    from redbroker.settings.config import SettingsError
 
     reason = failure
     while isinstance(reason, ExceptionGroup) and len(reason.exceptions) == 1:

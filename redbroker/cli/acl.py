@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from redbroker.base.errors import UsageError
+from redbroker.base.logs import printable
 from redbroker.cli.completion import group_names, topic_names
 from redbroker.cli.output import print_json, show
 from redbroker.cli.running import cluster_settings
@@ -26,8 +28,6 @@ from redbroker.cli.shared import (
     warn,
     with_cluster,
 )
-from redbroker.errors import UsageError
-from redbroker.logs import printable
 from redbroker.operations.acls import (
     check_resource,
     filters_of,

@@ -6,10 +6,10 @@ from typing import Annotated
 
 import typer
 
+from redbroker.base.errors import UsageError
 from redbroker.cli.output import print_result
 from redbroker.cli.running import run, settings_for
 from redbroker.cli.shared import Format, FormatOption, log_change
-from redbroker.errors import UsageError
 
 NEXT = """The voters note which masters Redis selects. Writes with acks=all wait for all copies until the last step.
 Next:

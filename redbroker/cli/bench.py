@@ -20,7 +20,7 @@ from redbroker.operations.wording import size
 if TYPE_CHECKING:
     from redbroker.client.producer.producer import Producer
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
 
 SERIAL = 500
 """Appends of one record, one after another, for the latency rows."""

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.base.errors import UsageError
 from redbroker.cli import adopt, config
 from redbroker.cli.output import console, print_json, watch
 from redbroker.cli.running import run, settings_for
 from redbroker.cli.shared import DryRunOption, EveryOption, Format, FormatOption, StorageOption, WatchOption, log_change
-from redbroker.errors import UsageError
 from redbroker.operations.quorum_health import health
 
 if TYPE_CHECKING:

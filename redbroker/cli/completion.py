@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from redbroker.base.timeouts import timeout
 from redbroker.cli import login
 from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import with_cluster
 from redbroker.operations.clusters import is_port, report
 from redbroker.reports.applications import applications_of
-from redbroker.timeouts import timeout
 
 if TYPE_CHECKING:
     from redbroker.operations.clusters import Cluster

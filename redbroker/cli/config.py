@@ -13,22 +13,22 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, did_you_mean
+from redbroker.base.logs import printable
 from redbroker.cli.completion import group_names
 from redbroker.cli.output import show
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, pairs, with_engine
-from redbroker.config import ENV_PREFIX, Settings, setting_name
 from redbroker.engine.storage_url import storage_name
-from redbroker.errors import ErrorCode, KafkaError, UsageError, did_you_mean
-from redbroker.kafka_configs.tables import BROKER_CONFIGS, OWN_DYNAMIC, RULES
-from redbroker.kafka_configs.values import HIDDEN, without_units
-from redbroker.logs import printable
 from redbroker.operations.names import check_plain
 from redbroker.operations.wording import counted
+from redbroker.settings.config import ENV_PREFIX, Settings, setting_name
+from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, OWN_DYNAMIC, RULES
+from redbroker.settings.kafka_configs.values import HIDDEN, without_units
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.own_rules import Values
+    from redbroker.engine.metadata.own_rules import Values
 
 SetOption = Annotated[list[str], typer.Option("--set", metavar="NAME=VALUE", help="For example log.retention.ms=2d.")]
 UnsetOption = Annotated[list[str], typer.Option("--unset", metavar="NAME", help="Use the default again.")]

@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
+from redbroker.base.errors import UsageError
 from redbroker.cli.running import run, settings_for
 from redbroker.cli.shared import StorageOption
-from redbroker.errors import UsageError
 
 HOST = "127.0.0.1"
 
@@ -23,8 +23,8 @@ def command(
     storage: StorageOption = None,
 ) -> None:
     """Show topics, messages, groups and dead letters in a browser, until Ctrl-C. Only this machine can connect."""
-    from redbroker.console.serving import serve
-    from redbroker.logs import configure
+    from redbroker.base.logs import configure
+    from redbroker.console.hosting.serving import serve
 
     settings = settings_for(storage)
     try:
@@ -33,6 +33,6 @@ def command(
         if error.errno != errno.EADDRINUSE:
             raise
         raise UsageError(f"port {port} is in use; fix: choose another with --port.") from None
-    configure(settings)
+    configure(settings.log_format, settings.log_level)
     print(f"http://{HOST}:{listener.getsockname()[1]}/", flush=True)
     run(serve(listener, settings, may_change=write))

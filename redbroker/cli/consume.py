@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer.core import TyperCommand
 
+from redbroker.base.errors import UsageError
+from redbroker.base.logs import json_for
 from redbroker.cli.completion import topic_names
 from redbroker.cli.grep import Grep
 from redbroker.cli.output import for_terminal
 from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import Format, FormatOption, StorageOption, with_cluster
-from redbroker.errors import UsageError
-from redbroker.logs import json_for
 from redbroker.operations.clusters import is_port
 from redbroker.operations.lookups import find_topic
 from redbroker.operations.positions import Position, resolve

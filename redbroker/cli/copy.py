@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli.completion import topic_names
 from redbroker.cli.consume import report_open_transactions
 from redbroker.cli.output import print_json, progress
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, with_engine
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.counts import records_between
 from redbroker.operations.lookups import topic_named
 from redbroker.operations.positions import Position, resolve
@@ -31,8 +31,8 @@ from redbroker.wire.records import Record, build_batch, read_header, with_produc
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.log import Append
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.reader import Reader
 
 APPEND_TIMEOUT_MS = 30_000

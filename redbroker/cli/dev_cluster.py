@@ -6,18 +6,18 @@ import asyncio
 import signal
 from typing import TYPE_CHECKING
 
+from redbroker.base.logs import configure
 from redbroker.cli.serve import serve
 from redbroker.engine.quorum.local import PASSWORD_SETTINGS, LocalCluster
 from redbroker.engine.storage_url import embedded_directory
-from redbroker.logs import configure
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 
 async def serve_cluster(settings: Settings, copies: int) -> None:
     """Run the servers, the voters and a worker. All stop when the worker does, or if anything fails."""
-    configure(settings)
+    configure(settings.log_format, settings.log_level)
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # until the worker handles it

@@ -12,6 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.base.errors import UsageError
+from redbroker.base.logs import report
+from redbroker.base.text_files import as_utf8
+from redbroker.base.types import record_name
 from redbroker.cli.completion import topic_names
 from redbroker.cli.consume import decoded_fields, text_or_base64, warn_of_registry
 from redbroker.cli.output import console, print_json, progress, show
@@ -26,17 +30,13 @@ from redbroker.cli.shared import (
     in_storage,
     with_cluster,
 )
-from redbroker.errors import UsageError
-from redbroker.logs import report
 from redbroker.operations.clusters import is_port
 from redbroker.operations.lookups import find_topic
 from redbroker.operations.moments import moment_text
 from redbroker.operations.wording import age, counted
-from redbroker.text_files import as_utf8
-from redbroker.types import record_name
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.clusters import Cluster
     from redbroker.operations.dead_letters import Letter
     from redbroker.operations.resending import Resending

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from redbroker import earlier_names
+from redbroker.base import earlier_names
 from redbroker.cli.output import console, print_json
 from redbroker.cli.running import run, settings_for
 from redbroker.cli.shared import Format, FormatOption, StorageOption
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.redis.checks import Finding
+    from redbroker.settings.config import Settings
 
 
 class RedisUser(enum.StrEnum):
@@ -68,8 +68,8 @@ def command(
 
 
 async def _forget(settings: Settings, address: str) -> None:
+    from redbroker.base.errors import UsageError
     from redbroker.engine import Engine
-    from redbroker.errors import UsageError
 
     async with Engine.open(settings) as engine:
         if not await engine.workers.forget(address):
@@ -100,7 +100,7 @@ FIELDS = {**{name: name for name in ("level", "server", "sentence", "loses", "fi
 def _print(facts: dict[str, Any], findings: list[Finding], *, strict: bool) -> None:
     from rich.text import Text
 
-    from redbroker.engine.cluster.durability import KNOWN_FROM
+    from redbroker.engine.metadata.durability import KNOWN_FROM
     from redbroker.operations.findings import alike
 
     screen = console()

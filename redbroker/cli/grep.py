@@ -10,7 +10,7 @@ import re
 import signal
 from typing import TYPE_CHECKING
 
-from redbroker.errors import UsageError
+from redbroker.base.errors import UsageError
 
 if TYPE_CHECKING:
     from redbroker.wire.records import Record

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.base.errors import UsageError, did_you_mean
+from redbroker.base.logs import printable
 from redbroker.cli.completion import group_names, topic_names
 from redbroker.cli.output import print_page, print_result, show
 from redbroker.cli.running import cluster_settings
@@ -22,8 +24,6 @@ from redbroker.cli.shared import (
     in_storage,
     with_cluster,
 )
-from redbroker.errors import UsageError, did_you_mean
-from redbroker.logs import printable
 from redbroker.operations.names import check_plain
 from redbroker.operations.positions import Position
 from redbroker.operations.wording import counted

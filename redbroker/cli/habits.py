@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sys
 
-from redbroker.errors import UsageError
+from redbroker.base.errors import UsageError
 
 __all__ = ["advice", "check_pasted"]
 

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.base.errors import UsageError
+from redbroker.base.units import TIMES, time_ms
 from redbroker.cli.completion import group_names
 from redbroker.cli.output import print_page, table, watch
 from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import EveryOption, Format, FormatOption, StorageOption, WatchOption, with_cluster
-from redbroker.errors import UsageError
-from redbroker.units import TIMES, time_ms
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

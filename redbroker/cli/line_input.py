@@ -7,8 +7,8 @@ import os
 import stat
 from collections.abc import AsyncIterator, Callable
 
-from redbroker.errors import UsageError
-from redbroker.text_files import MARKS
+from redbroker.base.errors import UsageError
+from redbroker.base.text_files import MARKS
 
 __all__ = ["READ_BYTES", "portions"]
 

@@ -7,10 +7,10 @@ import re
 import sys
 from collections.abc import Iterator
 
+from redbroker.base.errors import UsageError
+from redbroker.base.logs import printable
 from redbroker.cli.json_documents import Documents
 from redbroker.cli.json_records import FIELDS, UTF_16, WHOLE, record_of, unused
-from redbroker.errors import UsageError
-from redbroker.logs import printable
 from redbroker.wire.records import NO_TIMESTAMP, Record
 
 __all__ = ["Lines"]

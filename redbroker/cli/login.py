@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from redbroker.errors import UsageError
+from redbroker.base.errors import UsageError
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 SERVER = "--bootstrap-server"
 SEARCHES = ("--grep", "-g", "--key")
@@ -69,8 +69,8 @@ def _read_once(file: Path | None, user: str | None) -> str:
 
 
 def _read(file: Path) -> str:
-    from redbroker.secret_files import shown
-    from redbroker.text_files import password_in
+    from redbroker.base.text_files import password_in
+    from redbroker.settings.secret_files import shown
 
     if str(file) == "-":
         raise UsageError("--password-file takes a file; fix: for standard input, write /dev/stdin")

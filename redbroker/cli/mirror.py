@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
+from redbroker.base.errors import UsageError
+from redbroker.base.text_files import as_utf8, without_quotes
 from redbroker.cli.output import print_json, print_result, progress, show
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import Format, FormatOption, StorageOption, pairs, with_engine
-from redbroker.errors import UsageError
 from redbroker.operations.wording import counted
-from redbroker.text_files import as_utf8, without_quotes
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -131,12 +131,12 @@ def _with_both(
     work: Callable[[Engine, Source], Awaitable[T]],
 ) -> T:
     """Do the work with the engine and a connection to Kafka."""
-    from redbroker.logs import configure
+    from redbroker.base.logs import configure
 
     if any(each.strip().isdigit() for each in servers.split(",")):  # h:9,092: the login would go to the address 92
         raise UsageError(f"{servers!r} has a number where an address is expected; fix: write HOST:PORT,HOST:PORT")
     settings = settings_for(storage)
-    configure(settings)
+    configure(settings.log_format, settings.log_level)
     given = {**_read(config), **pairs(options or [], "-X")}
 
     async def connected(engine: Engine) -> T:

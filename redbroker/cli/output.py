@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
+from redbroker.base.errors import KafkaError
+from redbroker.base.logs import json_for, printable, printable_lines
 from redbroker.cli.shared import Format, warn
-from redbroker.errors import KafkaError
-from redbroker.logs import json_for, printable, printable_lines
 from redbroker.operations.wording import age
 
 if TYPE_CHECKING:

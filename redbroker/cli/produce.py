@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.cli.completion import topic_names
 from redbroker.cli.output import print_json, progress
 from redbroker.cli.running import cluster_settings, connection_for, port_for, run
 from redbroker.cli.shared import Format, FormatOption, StorageOption, pairs
-from redbroker.errors import ErrorCode, KafkaError, UsageError
 from redbroker.operations.clusters import DELIVERY_TIMEOUT_MS
 from redbroker.operations.moments import moment_text
 from redbroker.operations.wording import age, counted
@@ -30,11 +30,11 @@ from redbroker.operations.wording import age, counted
 if TYPE_CHECKING:
     from redbroker.cli.line_records import Lines
     from redbroker.client.producer.producer import Producer
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.topic import Topic
-    from redbroker.engine.cluster.topics import Topics
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.metadata.topics import Topics
     from redbroker.operations.port.producer import PortProducer
     from redbroker.operations.port.topics import PortTopics
+    from redbroker.settings.config import Settings
     from redbroker.wire.records import Record
 
     AnyProducer = Producer | PortProducer

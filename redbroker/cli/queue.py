@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.base.errors import UsageError
+from redbroker.base.logs import printable
 from redbroker.cli import dlq
 from redbroker.cli.completion import queue_names
 from redbroker.cli.consume import text_or_base64
@@ -25,8 +27,6 @@ from redbroker.cli.shared import (
     in_storage,
     with_engine,
 )
-from redbroker.errors import UsageError
-from redbroker.logs import printable
 from redbroker.operations.wording import age
 
 if TYPE_CHECKING:

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.base.errors import UsageError
 from redbroker.cli.output import print_json, show
 from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import Format, FormatOption, StorageOption, check_one_name, with_cluster
-from redbroker.errors import UsageError
 from redbroker.operations.quotas import EACH, NAMES, amount, named, shown
 from redbroker.operations.security import security_of
 from redbroker.security.quotas import (

@@ -8,13 +8,13 @@ from collections.abc import AsyncIterator, Awaitable, Coroutine
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from redbroker.base.errors import UsageError
 from redbroker.cli import login
-from redbroker.errors import UsageError
 
 if TYPE_CHECKING:
     from redbroker.client.connection import Connection
-    from redbroker.config import Settings
     from redbroker.operations.port.port import Port
+    from redbroker.settings.config import Settings
 
 T = TypeVar("T")
 
@@ -24,7 +24,7 @@ def cluster_settings(storage: str | None, **given: Any) -> Settings:
 
     Flags override the environment, which overrides the file. So `--storage` overrides the setting `bootstrap_server`.
     """
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
     if storage is not None and login.given:
         raise UsageError("--storage is for Redis, and --bootstrap-server and its login for the Kafka port: choose one")
@@ -36,7 +36,7 @@ def cluster_settings(storage: str | None, **given: Any) -> Settings:
 
 def settings_for(storage: str | None, **given: Any) -> Settings:
     """The settings of a command that needs Redis. It does not use the embedded storage instead of a Kafka port."""
-    from redbroker.config import DEFAULTS
+    from redbroker.settings.config import DEFAULTS
 
     settings = cluster_settings(None if login.given else storage, **given)
     if settings.bootstrap_server is None:

@@ -17,23 +17,23 @@ from typing import TYPE_CHECKING
 
 import anyio
 
+from redbroker.base.logs import configure
 from redbroker.broker.listeners import console_mode, listeners_of, needs_no_login
 from redbroker.cli.running import settings_for
 from redbroker.cli.tuning import tune
-from redbroker.config import SettingsError
 from redbroker.engine import Engine
 from redbroker.engine.startup import wait_for_storage
 from redbroker.engine.storage_url import is_embedded, storage_name
-from redbroker.logs import configure
 from redbroker.operations.wording import counted
 from redbroker.security.addresses import is_loopback
+from redbroker.settings.config import SettingsError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from redbroker.broker.listeners import Listener
     from redbroker.broker.server import Server
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger("redbroker")
 
@@ -50,7 +50,7 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
     `on_ready` is called when clients can connect. By default, the `ready` line is printed.
     """
     gc.disable()  # until all is imported
-    configure(settings)
+    configure(settings.log_format, settings.log_level)
     listeners_of(settings)  # a wrong setting is reported before the worker waits for the storage
     with anyio.CancelScope() as life:
         signals = Signals(life)
@@ -60,7 +60,7 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
                 log.warning(str(finding))
             console, proxy, address = None, None, ""
             if (mode := console_mode(settings, dev=dev)) != "off" and (dev or settings.http_port is not None):
-                from redbroker.console.hosting import behind_http_port, on_own_port  # a slow import
+                from redbroker.console.hosting.hosting import behind_http_port, on_own_port  # a slow import
 
                 if settings.http_port is not None:
                     console, proxy = behind_http_port(settings, may_change=mode == "write")

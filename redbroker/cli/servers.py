@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 
+from redbroker.base.errors import UsageError
 from redbroker.cli.running import run, settings_for
-from redbroker.errors import UsageError
 
 DEV_TIER_MS = 10_000
 """Records are copied, and leave Redis, after so short a time that one can watch it."""

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
+from redbroker.base.errors import KafkaError, UsageError
+from redbroker.base.logs import printable
 from redbroker.cli.running import port_for, run
-from redbroker.errors import KafkaError, UsageError
-from redbroker.logs import printable
 from redbroker.operations.names import doubt_about
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine import Engine
     from redbroker.operations.clusters import Cluster
+    from redbroker.settings.config import Settings
 
 T = TypeVar("T")
 
@@ -68,7 +68,7 @@ def with_engine(settings: Settings, work: Callable[[Engine], Awaitable[T]]) -> T
 
     async def whole() -> T:
         from redbroker.engine import Engine
-        from redbroker.engine.cluster.changes import this_user
+        from redbroker.engine.audit.changes import this_user
 
         async with Engine.open(settings) as engine:
             engine.durability.on_unconfirmed = _warn_unconfirmed
@@ -95,7 +95,7 @@ def log_change(settings: Settings, change: str, **details: str | int) -> None:
 
     async def work() -> None:
         from redbroker.engine import Engine
-        from redbroker.engine.cluster.changes import record_alone
+        from redbroker.engine.audit.changes import record_alone
 
         async with Engine.connect(settings) as storage:
             await record_alone(storage, settings, change, **details)

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from redbroker.base.errors import UsageError
 from redbroker.cli.output import console, print_json
 from redbroker.cli.shared import Format, FormatOption
-from redbroker.errors import UsageError
 from redbroker.operations.config_units import size_of, time_of
 from redbroker.operations.sizing import PRICES_DATE, Load, Need, Prices, need
 from redbroker.operations.wording import size

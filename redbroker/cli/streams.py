@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.base.errors import KafkaError, raised
+from redbroker.base.logs import printable
 from redbroker.cli.completion import application_ids
 from redbroker.cli.output import print_page, print_result, show, watch
 from redbroker.cli.running import settings_for
@@ -25,8 +27,6 @@ from redbroker.cli.shared import (
     with_engine,
 )
 from redbroker.cli.streams_view import render, snapshot
-from redbroker.errors import KafkaError, raised
-from redbroker.logs import printable
 from redbroker.operations.positions import Position, resolve
 from redbroker.operations.wording import size
 from redbroker.reports.applications import applications_of, described

@@ -15,8 +15,8 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.errors import raised
 from redbroker.cli.output import table
-from redbroker.errors import raised
 from redbroker.operations.wording import counted, size
 
 if TYPE_CHECKING:

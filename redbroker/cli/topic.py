@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.base.logs import printable
 from redbroker.cli import copy
 from redbroker.cli.completion import topic_names
 from redbroker.cli.output import print_json, print_result, show
@@ -23,9 +24,6 @@ from redbroker.cli.shared import (
     pairs,
     with_cluster,
 )
-from redbroker.kafka_configs.types import ConfigSource
-from redbroker.kafka_configs.values import check_topic_config, without_units
-from redbroker.logs import printable
 from redbroker.operations.clusters import is_port, report
 from redbroker.operations.lookups import find_topic
 from redbroker.operations.positions import Position
@@ -39,9 +37,11 @@ from redbroker.operations.topics import (
     records_in,
 )
 from redbroker.operations.wording import counted, size
+from redbroker.settings.kafka_configs.types import ConfigSource
+from redbroker.settings.kafka_configs.values import check_topic_config, without_units
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.clusters import Cluster
 
 app = typer.Typer(no_args_is_help=True, help="Create, show, change and delete topics.")
@@ -63,7 +63,7 @@ def create(
     dry_run: DryRunOption = False,
 ) -> None:
     """Create topics."""
-    from redbroker.engine.cluster.topic import check_name
+    from redbroker.engine.metadata.topic import check_name
 
     configs = without_units(pairs(config, "--config"))
     for name in topics:  # before the first one is created

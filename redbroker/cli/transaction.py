@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.base.logs import printable
 from redbroker.cli.completion import transactional_ids
 from redbroker.cli.output import print_json, print_page, show, table
 from redbroker.cli.running import cluster_settings
@@ -19,7 +20,6 @@ from redbroker.cli.shared import (
     in_storage,
     with_cluster,
 )
-from redbroker.logs import printable
 from redbroker.operations.clusters import is_port, report
 from redbroker.operations.wording import age
 

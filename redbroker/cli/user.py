@@ -12,6 +12,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.base.errors import UsageError
+from redbroker.base.logs import printable
+from redbroker.base.text_files import password_in
 from redbroker.cli.completion import user_names
 from redbroker.cli.output import print_json, print_result, show
 from redbroker.cli.running import cluster_settings
@@ -25,15 +28,12 @@ from redbroker.cli.shared import (
     in_storage,
     with_cluster,
 )
-from redbroker.errors import UsageError
-from redbroker.logs import printable
 from redbroker.operations.names import check_plain, user_name
 from redbroker.operations.security import security_of
 from redbroker.operations.users import PASSWORD_BYTES_MAX, check_password
-from redbroker.secret_files import shown
 from redbroker.security.scram import Mechanism
 from redbroker.security.users import name_problem, password_problem
-from redbroker.text_files import password_in
+from redbroker.settings.secret_files import shown
 
 if TYPE_CHECKING:
     from redbroker.operations.clusters import Cluster

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from redbroker.base.errors import install_fix
 from redbroker.cli.output import print_json
 from redbroker.cli.shared import Format, FormatOption
-from redbroker.errors import install_fix
 
 PLAIN = f"in Python. For the faster compiled decoder, install a C compiler and Python's headers, then {install_fix()}."
 

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from redbroker.base.errors import UsageError
 from redbroker.cli.running import run, settings_for
-from redbroker.errors import UsageError
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 SETTINGS = (
     "storage_", "credential_provider", "tls_cert_file", "tls_key_file", "copy_timeout_ms", "allow_anonymous", "log_",
@@ -73,10 +73,10 @@ def with_voters(settings: Settings, host: str, port: int) -> Settings:
 
 def _check_certificate(settings: Settings, host: str, port: int) -> None:
     """Report an unusable certificate as a worker does. The process of the voter does not import what this needs."""
+    from redbroker.base.logs import configure
     from redbroker.broker.connections.tls import Certificates
     from redbroker.broker.listeners import Listener
-    from redbroker.logs import configure
 
     if settings.storage_url.startswith("rediss"):
-        configure(settings)
+        configure(settings.log_format, settings.log_level)
         Certificates(settings, [Listener(name="voter", protocol="ssl", host=host, port=port)])

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 
 from redbroker.broker.listeners import listeners_of
 from redbroker.cli.serve import port_error
-from redbroker.config import SettingsError
+from redbroker.settings.config import SettingsError
 
 if TYPE_CHECKING:
     from redbroker.broker.listeners import Listener
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 PORT_MAX = 65_535
 

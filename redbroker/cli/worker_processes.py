@@ -23,7 +23,7 @@ from contextlib import suppress
 from multiprocessing.connection import Connection, wait
 from typing import TYPE_CHECKING
 
-from redbroker import logs
+from redbroker.base import logs
 from redbroker.broker.api import load
 from redbroker.broker.listeners import listeners_of
 from redbroker.cli import expected
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from multiprocessing.context import ForkProcess
 
     from redbroker.cli.serve import Ready
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger("redbroker")
 
@@ -177,7 +177,7 @@ class Workers:
 
 def run_workers(settings: Settings) -> None:
     """Run `settings.workers` workers, and exit."""
-    logs.configure(settings)
+    logs.configure(settings.log_format, settings.log_level)
     workers = Workers(settings)
     load()
     preload()

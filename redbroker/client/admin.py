@@ -14,19 +14,19 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Unpack
 from uuid import UUID
 
+from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean
+from redbroker.base.types import TopicPartition
 from redbroker.client.config import ClientConfig
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.types import OffsetAndMetadata
-from redbroker.engine.cluster.changes import places, record_trim
-from redbroker.errors import ErrorCode, KafkaError, did_you_mean
-from redbroker.kafka_configs.types import ConfigSource
-from redbroker.kafka_configs.values import ConfigValue, describe_topic, static_configs, without_units
-from redbroker.types import TopicPartition
+from redbroker.engine.audit.changes import places, record_trim
+from redbroker.settings.kafka_configs.types import ConfigSource
+from redbroker.settings.kafka_configs.values import ConfigValue, describe_topic, static_configs, without_units
 
 if TYPE_CHECKING:
     from redbroker.client.keywords import ConnectionSettings
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = [
     "Admin", "ClusterDescription", "GroupDescription", "GroupListing", "PartitionDescription", "TopicDescription",

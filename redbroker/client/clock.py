@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager
 
-from redbroker.timeouts import timeout
+from redbroker.base.timeouts import timeout
 
 __all__ = ["Clock", "ManualClock"]
 
@@ -32,7 +32,7 @@ class Clock:
         return None
 
     def timeout(self, seconds: float | None) -> AbstractAsyncContextManager[asyncio.Timeout]:
-        """`redbroker.timeouts.timeout` by this clock."""
+        """`redbroker.base.timeouts.timeout` by this clock."""
         return timeout(seconds)
 
     async def sleep(self, seconds: float) -> None:

@@ -1,8 +1,8 @@
 """Reads the settings of an SDK client.
 
 A client accepts keyword arguments (`linger_ms=5`) and a mapping with Kafka's names (`{"linger.ms": 5}`). Settings of
-the storage (`key_prefix`, `storage_timeout_ms`, …) are passed on to `redbroker.config.Settings`. An unknown name raises
-an error that suggests the closest known one.
+the storage (`key_prefix`, `storage_timeout_ms`, …) are passed on to `redbroker.settings.config.Settings`. An unknown
+name raises an error that suggests the closest known one.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import Any, ClassVar, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from redbroker.base.errors import did_you_mean
 from redbroker.client.foreign_settings import advice
-from redbroker.config import COMMANDS_ONLY, WORKERS_ONLY, Settings, SettingsError, setting_name
-from redbroker.errors import did_you_mean
-from redbroker.fields import units_of
+from redbroker.settings.config import COMMANDS_ONLY, WORKERS_ONLY, Settings, SettingsError, setting_name
+from redbroker.settings.fields import units_of
 
 C = TypeVar("C", bound="ClientConfig")
 

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from redbroker.client.clock import Clock
 from redbroker.client.config import ClientConfig, configure, warn_once
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.changes import this_user
+from redbroker.engine.audit.changes import this_user
+from redbroker.settings.config import Settings
 
 if TYPE_CHECKING:
     from redbroker.client.keywords import ConnectionSettings
@@ -38,7 +38,7 @@ class ConnectionConfig(ClientConfig):
 class Connection:
     """A connection to the storage that several clients of a process share.
 
-    `storage` is a URL as in `redbroker.config.Settings`, or a `Settings` object. The default URL is
+    `storage` is a URL as in `redbroker.settings.config.Settings`, or a `Settings` object. The default URL is
     `REDBROKER_STORAGE_URL`, or `embedded:` if that is unset. `async with` raises `StorageError` if it cannot use the
     storage.
 

@@ -17,14 +17,14 @@ import orjson
 from pydantic import BaseModel, TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
+from redbroker.base.types import record_name
+from redbroker.base.value_limits import limited
 from redbroker.client.differences import difference
 from redbroker.client.errors import DeserializationError
 from redbroker.client.types import ConsumerRecord
-from redbroker.streams.any_value import decode_value, without_ids
-from redbroker.streams.serdes import SchemaSerde, Serde
-from redbroker.streams.windowed_key import WindowedKey, windowed
-from redbroker.types import record_name
-from redbroker.value_limits import limited
+from redbroker.streams.values.any_value import decode_value, without_ids
+from redbroker.streams.values.serdes import SchemaSerde, Serde
+from redbroker.streams.values.windowed_key import WindowedKey, windowed
 
 __all__ = ["BYTES", "JSON", "STR", "decode_record", "serializer_for"]
 

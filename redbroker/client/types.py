@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from redbroker.types import ConsumerRecord
+from redbroker.base.types import ConsumerRecord
 
 __all__ = ["ConsumerRecord", "EncodedHeaders", "Headers", "OffsetAndMetadata", "Partitioner", "Sent"]
 

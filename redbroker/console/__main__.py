@@ -1,4 +1,4 @@
-"""The process that a worker starts for the console (redbroker/console/process.py).
+"""The process that a worker starts for the console (redbroker/console/hosting/process.py).
 
 Its argument is the number of the listening socket. Standard input has one line of JSON, {settings, may_change, secret}.
 The process must never harm the worker:
@@ -24,9 +24,9 @@ from pathlib import Path
 import anyio
 import orjson
 
-from redbroker.config import Settings
-from redbroker.console.serving import serve
-from redbroker.logs import configure
+from redbroker.base.logs import configure
+from redbroker.console.hosting.serving import serve
+from redbroker.settings.config import Settings
 
 IDLE_S = 3_600
 NICENESS = 10
@@ -40,7 +40,7 @@ async def main() -> None:
     if given is None:  # the worker has ended already
         return
     settings = Settings(**given["settings"])
-    configure(settings)
+    configure(settings.log_format, settings.log_level)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(_cancel_after_input, tasks.cancel_scope)
         tasks.start_soon(_end_if_busy)

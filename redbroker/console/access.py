@@ -15,11 +15,11 @@ from hmac import compare_digest
 from typing import TYPE_CHECKING, Any, NoReturn
 from urllib.parse import quote, unquote
 
+from redbroker.base.errors import KafkaError, UsageError, without_servers
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, Right, authorizer_for
 from redbroker.broker.listeners import advertised_hosts, checks_acls, named_listeners
 from redbroker.broker.session import ANONYMOUS, Session
-from redbroker.errors import KafkaError, UsageError, without_servers
 from redbroker.security.addresses import is_loopback
 
 if TYPE_CHECKING:

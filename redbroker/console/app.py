@@ -10,9 +10,13 @@ from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.routing import Mount
 
+from redbroker.base.errors import KafkaError, UsageError
 from redbroker.broker.http.prefix import Prefixed
 from redbroker.broker.http.unknown import is_browser
-from redbroker.console import (
+from redbroker.console.entrance import Entrance
+from redbroker.console.faults import sentence_of, status_of
+from redbroker.console.files import Files
+from redbroker.console.pages import (
     acls,
     audit,
     charts,
@@ -34,11 +38,7 @@ from redbroker.console import (
     transactions,
     users,
 )
-from redbroker.console.entrance import Entrance
-from redbroker.console.faults import sentence_of, status_of
-from redbroker.console.files import Files
 from redbroker.console.rendering import page
-from redbroker.errors import KafkaError, UsageError
 
 if TYPE_CHECKING:
     from starlette.requests import Request

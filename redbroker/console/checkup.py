@@ -14,13 +14,13 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.operations.exposure import check_settings
 from redbroker.operations.findings import Finding, examine
-from redbroker.timeouts import timeout
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 
 __all__ = ["Checkup"]

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from redbroker.console.checkup import Checkup
     from redbroker.console.history import History
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.schema_values import SchemaValues
     from redbroker.wire.records import Record
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 
 __all__ = ["sentence_of", "status_of"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl
 
-from redbroker.errors import UsageError
+from redbroker.base.errors import UsageError
 
 if TYPE_CHECKING:
     from starlette.requests import Request

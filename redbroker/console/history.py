@@ -18,15 +18,15 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import portions
 from redbroker.operations.lag import by_lag
 from redbroker.reports.groups import rows_of
-from redbroker.types import portions
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.status import PartitionStatus
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.health.status import PartitionStatus
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = ["History"]
 

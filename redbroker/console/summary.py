@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.console.access import Right
 from redbroker.console.history import TopicState
-from redbroker.kafka_configs.types import LONG_MAX
 from redbroker.operations.topics import readable_configs
 from redbroker.operations.wording import age, size
+from redbroker.settings.kafka_configs.types import LONG_MAX
 
 if TYPE_CHECKING:
     from redbroker.console.access import Visitor
     from redbroker.console.context import Console
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = ["Summary", "duration", "summary_of"]
 

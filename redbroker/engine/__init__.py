@@ -27,24 +27,23 @@ from typing import TYPE_CHECKING
 from redbroker.engine.lifetime import Lifetime
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.announcements import Announcements
-    from redbroker.engine.cluster.changes import Changes
-    from redbroker.engine.cluster.durability import Durability
-    from redbroker.engine.cluster.own_rules import OwnRules
-    from redbroker.engine.cluster.pressure import Pressure
-    from redbroker.engine.cluster.producer_ids import ProducerIds
-    from redbroker.engine.cluster.security import Security
-    from redbroker.engine.cluster.status import ClusterStatus
-    from redbroker.engine.cluster.stored_audit import StoredAudit
-    from redbroker.engine.cluster.topics import Topics
-    from redbroker.engine.cluster.workers import Workers
+    from redbroker.engine.audit.changes import Changes
+    from redbroker.engine.audit.stored_audit import StoredAudit
     from redbroker.engine.groups.groups import Groups
     from redbroker.engine.groups.lag import Lags
     from redbroker.engine.groups.offsets import Offsets
     from redbroker.engine.groups.share_offsets import ShareOffsets
+    from redbroker.engine.health.pressure import Pressure
+    from redbroker.engine.health.status import ClusterStatus
     from redbroker.engine.janitor.janitor import Janitor
     from redbroker.engine.log.log import Log
+    from redbroker.engine.metadata.durability import Durability
+    from redbroker.engine.metadata.own_rules import OwnRules
+    from redbroker.engine.metadata.producer_ids import ProducerIds
+    from redbroker.engine.metadata.security import Security
+    from redbroker.engine.metadata.topics import Topics
+    from redbroker.engine.metadata.workers import Workers
     from redbroker.engine.redis.checks import Finding
     from redbroker.engine.redis.storage import RedisStorage
     from redbroker.engine.shares.dead_letters import DeadLetters
@@ -56,6 +55,7 @@ if TYPE_CHECKING:
     from redbroker.engine.transactions.abandoned import Abandoned
     from redbroker.engine.transactions.transactions import Transactions
     from redbroker.engine.transactions.writes import TransactionalWrites
+    from redbroker.settings.config import Settings
 
 __all__ = ["Engine"]
 

@@ -9,26 +9,27 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.cluster.changes import Changes
-from redbroker.engine.cluster.durability import Durability
-from redbroker.engine.cluster.own_rules import OwnRules
-from redbroker.engine.cluster.pressure import Pressure
-from redbroker.engine.cluster.producer_ids import ProducerIds
-from redbroker.engine.cluster.security import Security
-from redbroker.engine.cluster.status import ClusterStatus
-from redbroker.engine.cluster.stored_audit import StoredAudit
-from redbroker.engine.cluster.topics import Topics
-from redbroker.engine.cluster.workers import Workers
+from redbroker.engine.audit.changes import Changes
+from redbroker.engine.audit.stored_audit import StoredAudit
 from redbroker.engine.groups.groups import Groups
 from redbroker.engine.groups.lag import Lags
 from redbroker.engine.groups.maintenance import Maintenance as GroupMaintenance
 from redbroker.engine.groups.offsets import Offsets
 from redbroker.engine.groups.pending_offsets import PendingOffsets
 from redbroker.engine.groups.share_offsets import ShareOffsets
+from redbroker.engine.health.pressure import Pressure
+from redbroker.engine.health.status import ClusterStatus
 from redbroker.engine.janitor.janitor import Janitor
 from redbroker.engine.keys import MetaKeys, SecurityKeys
 from redbroker.engine.log.log import Log
+from redbroker.engine.metadata.durability import Durability
+from redbroker.engine.metadata.own_rules import OwnRules
+from redbroker.engine.metadata.producer_ids import ProducerIds
+from redbroker.engine.metadata.security import Security
+from redbroker.engine.metadata.topics import Topics
+from redbroker.engine.metadata.workers import Workers
 from redbroker.engine.redis.announcements import RedisAnnouncements
 from redbroker.engine.redis.checks import check_topics, reject_risks
 from redbroker.engine.redis.in_sync_copies import InSyncCopies
@@ -50,15 +51,14 @@ from redbroker.engine.transactions.members import abort_of_members
 from redbroker.engine.transactions.outages import Outages
 from redbroker.engine.transactions.transactions import Transactions
 from redbroker.engine.transactions.writes import TransactionalWrites
-from redbroker.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.announcements import Announcements
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.lifetime import Lifetime
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.redis.storage import RedisStorage
     from redbroker.engine.storage import Storage
+    from redbroker.settings.config import Settings
 
 MEMORY_CLUSTER_ID = "in-memory-cluster-0000"
 NEVER_MS = 10**10

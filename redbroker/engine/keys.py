@@ -119,7 +119,7 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
                           seen       largest time of a record
                           in <topic>               next offset to read
                           epoch <topic>            leader epoch of the record before
-                          order <topic>            which records after it are done, see streams/sorted_input.py
+                          order <topic>            which records after it are done, see streams/tasks/sorted_input.py
                           out <topic> <partition>  next sequence number of the outputs to this partition
                           delivered                number of the last commit whose outputs are in internal topics
                           sent <topic>             stream time up to which it has sent everything to an internal topic
@@ -134,9 +134,9 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
 
 State and result of a job with `result=`: rb:{r:ID}:result
 
-    result         hash     value     what the job returned or raised, see client/app/queues/job_results.py
+    result         hash     value     what the job returned or raised, see app/jobs/job_results.py
                             queue     the name of its queue
-                            sent      JSON of its sender: where the job is, see client/app/queues/sent_job.py
+                            sent      JSON of its sender: where the job is, see app/jobs/sent_job.py
                             attempt   the last one that has begun
                             until     until when it counts as running, in ms since 1970
                             progress  JSON that this attempt has reported
@@ -226,8 +226,8 @@ from __future__ import annotations
 from functools import lru_cache
 from itertools import count
 
+from redbroker.base.types import TopicPartition
 from redbroker.engine.slots import SLOTS, key_slot
-from redbroker.types import TopicPartition
 
 
 class PartitionKeys:

@@ -10,7 +10,7 @@ from typing import Any
 
 import anyio
 
-from redbroker.background import stop
+from redbroker.base.background import stop
 
 log = logging.getLogger(__name__)
 

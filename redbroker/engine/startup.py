@@ -8,13 +8,13 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.storage_url import embedded_directory, is_embedded
-from redbroker.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.lifetime import Lifetime
     from redbroker.engine.redis.storage import RedisStorage
+    from redbroker.settings.config import Settings
 
 __all__ = ["connect", "preload", "wait_for_storage"]
 

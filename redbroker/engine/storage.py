@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 
 if TYPE_CHECKING:
     from redbroker.engine.scripts import Script

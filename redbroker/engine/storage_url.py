@@ -10,10 +10,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from redbroker.text_files import without_quotes
+from redbroker.base.text_files import without_quotes
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 EMBEDDED = "embedded:"
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
-from redbroker.later_fields import later_fields
+from redbroker.base.later_fields import later_fields
 from redbroker.machines.assignors import Assignor, Partitions, Subscriber
 from redbroker.machines.group import GroupContext, Session
 from redbroker.machines.reconciliation import (

@@ -33,7 +33,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.classic_types import (
     COMPLETING,
     EMPTY,
@@ -54,7 +54,7 @@ from redbroker.machines.classic_types import (
 from redbroker.machines.group import Delayed, Expire, Step, Tick
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 __all__ = [
     "COMPLETING", "EMPTY", "INITIAL_DELAY_MS", "PREPARING", "STABLE", "ClassicGroup", "Event", "Heartbeat",

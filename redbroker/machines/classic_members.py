@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines import consumer_group
 from redbroker.machines.assigned_group import remove_members
 from redbroker.machines.classic_group import (
@@ -31,7 +31,7 @@ from redbroker.machines.reconciliation import UNREVOKED, ClassicClient, Member
 from redbroker.machines.subscriptions import with_ids
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 
 def step(group: ConsumerGroup, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:

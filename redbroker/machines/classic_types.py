@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from redbroker.errors import ErrorCode
-from redbroker.later_fields import later_fields
+from redbroker.base.errors import ErrorCode
+from redbroker.base.later_fields import later_fields
 from redbroker.machines.group import LaterValue, Session
 
 EMPTY, PREPARING, COMPLETING, STABLE = "Empty", "PreparingRebalance", "CompletingRebalance", "Stable"

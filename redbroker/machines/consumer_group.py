@@ -24,7 +24,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import (
     AssignedGroup,
     HeartbeatResponse,
@@ -51,7 +51,7 @@ from redbroker.machines.reconciliation import (
 from redbroker.machines.subscriptions import matcher
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 
 @dataclass(frozen=True, slots=True)

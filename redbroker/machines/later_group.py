@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from redbroker.errors import ErrorCode, KafkaError, known_later
+from redbroker.base.errors import ErrorCode, KafkaError, known_later
 from redbroker.machines.classic_types import Heartbeat, JoinGroup, LeaveGroup, SyncGroup
 from redbroker.machines.group import Expire, Refresh, Session, Step, Tick
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Protocol, Self, TypeVar
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 
 OVERDUE_MS = 5_000
 """If a deadline is overdue by more than this, Redis or all workers were down: it begins again."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines import classic_group, classic_members, consumer_group
 from redbroker.machines.assignors import NONE, Partitions
 from redbroker.machines.classic_group import EMPTY, PREPARING, ClassicGroup
@@ -28,7 +28,7 @@ from redbroker.machines.reconciliation import ClassicClient, Member
 from redbroker.machines.subscriptions import resolve, with_ids
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 
 def step(group: Any, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from redbroker.later_fields import later_fields
+from redbroker.base.later_fields import later_fields
 from redbroker.machines.assignors import NONE, Partition, Partitions
 from redbroker.machines.group import LaterValue
 from redbroker.machines.subscriptions import OWNER_END

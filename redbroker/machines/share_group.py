@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import (
     AssignedGroup,
     HeartbeatResponse,
@@ -38,7 +38,7 @@ from redbroker.machines.reconciliation import LEAVE, Member
 from redbroker.machines.share_assignor import simple
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 JOIN = 0
 

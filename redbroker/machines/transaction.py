@@ -25,8 +25,8 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from redbroker.errors import ErrorCode, KafkaError, known_later
-from redbroker.later_fields import later_fields
+from redbroker.base.errors import ErrorCode, KafkaError, known_later
+from redbroker.base.later_fields import later_fields
 
 EMPTY, ONGOING = "Empty", "Ongoing"
 PREPARE_COMMIT, PREPARE_ABORT = "PrepareCommit", "PrepareAbort"

@@ -9,7 +9,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from redbroker.errors import ErrorCode
+from redbroker.base.errors import ErrorCode
 from redbroker.metrics.text import Text, labelled
 
 LATENCY_BOUNDS_S = (

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import groupby
 
-from redbroker.errors import KafkaError, UsageError, did_you_mean
+from redbroker.base.errors import KafkaError, UsageError, did_you_mean
 from redbroker.operations.names import Label, as_flag, doubt_about, principal_of, user_name
 from redbroker.security.acls import (
     ANY_HOST,
@@ -47,7 +47,7 @@ def check_resource(kind: ResourceType, pattern: PatternType, name: str, label: L
 
     Return a warning if the name is unusual, else an empty text.
     """
-    from redbroker.engine.cluster.topic import check_name
+    from redbroker.engine.metadata.topic import check_name
 
     if name == ANY_NAME and pattern is PatternType.LITERAL:
         return ""

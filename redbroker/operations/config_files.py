@@ -12,12 +12,12 @@ from typing import Any
 
 import orjson
 
-from redbroker.config import Settings, setting_name
-from redbroker.errors import ErrorCode, KafkaError, UsageError
-from redbroker.kafka_configs.tables import BROKER_CONFIGS, RULES
-from redbroker.kafka_configs.values import HIDDEN, as_text, without_units
-from redbroker.kafka_configs.without_effect import WITHOUT_EFFECT
-from redbroker.text_files import as_utf8, env_value
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError
+from redbroker.base.text_files import as_utf8, env_value
+from redbroker.settings.config import Settings, setting_name
+from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, RULES
+from redbroker.settings.kafka_configs.values import HIDDEN, as_text, without_units
+from redbroker.settings.kafka_configs.without_effect import WITHOUT_EFFECT
 
 FILE_BYTES_MAX = 1_048_576
 LINE = re.compile(r"(?:export\s+|-\s+)?([A-Za-z][\w.-]*)(?:\s*[=:]|\s)(.*)")

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from redbroker.errors import UsageError
-from redbroker.kafka_configs.values import without_units
-from redbroker.units import SIZES, TIMES, size_bytes, time_ms
+from redbroker.base.errors import UsageError
+from redbroker.base.units import SIZES, TIMES, size_bytes, time_ms
+from redbroker.settings.kafka_configs.values import without_units
 
 __all__ = ["size_of", "time_of", "without_units"]
 """Programs import `without_units` from here, too, as in the first released versions."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from redbroker.operations.clusters import is_port
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.clusters import Cluster
 
 

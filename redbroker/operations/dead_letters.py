@@ -1,4 +1,4 @@
-"""Finds and reads dead letters: records with the headers of `client/app/retries.py`, or of Kafka's share groups."""
+"""Finds and reads dead letters: records with the headers of `app/retries.py`, or of Kafka's share groups."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ import re
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.client.app.retries import PREFIX, History, history_of
+from redbroker.app.retries import PREFIX, History, history_of
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import portions
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.log.offset_ranges import OffsetRanges
 from redbroker.engine.shares.dead_letters import PREFIX as KAFKA
-from redbroker.errors import KafkaError
 from redbroker.operations.clusters import is_port, report
 from redbroker.operations.counts import records_between
 from redbroker.operations.nearest import nearest_record
 from redbroker.operations.positions import Position, resolve
 from redbroker.operations.reader import Reader
-from redbroker.types import portions
 from redbroker.wire.records import Record
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.clusters import Cluster
 
 TOPICS_AT_ONCE = 50

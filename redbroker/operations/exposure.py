@@ -13,14 +13,14 @@ from stat import S_IROTH
 from typing import TYPE_CHECKING
 
 from redbroker.broker.listeners import Listener, listeners_of
-from redbroker.config import Settings, SettingsError
 from redbroker.engine.redis.checks import Finding
 from redbroker.operations.wording import age
-from redbroker.secret_files import SECRET_FILES
 from redbroker.security.addresses import is_loopback
+from redbroker.settings.config import Settings, SettingsError
+from redbroker.settings.secret_files import SECRET_FILES
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.rendezvous import Worker
+    from redbroker.engine.metadata.rendezvous import Worker
 
 CERTIFICATES = ("tls_cert_file", "storage_tls_cert_file")
 RENEWED_BEFORE = timedelta(days=30)
@@ -94,7 +94,7 @@ def check_files(settings: Settings) -> Iterable[Finding]:
 def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Iterable[Finding]:
     """Find certificates that end soon, or lack the advertised name of a listener."""
     from redbroker.broker.connections.tls import covers
-    from redbroker.pem import read_certificates
+    from redbroker.settings.pem import read_certificates
 
     for name in CERTIFICATES:
         file: Path | None = getattr(settings, name)

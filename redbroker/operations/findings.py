@@ -6,19 +6,19 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.redis.checks import Finding
 from redbroker.engine.redis.exposure import check_exposure
 from redbroker.engine.redis.inspection import check_memory, check_quorum, inspect
 from redbroker.engine.storage_url import storage_name
-from redbroker.errors import KafkaError
 from redbroker.operations.exposure import RENEW, check_workers, ending_certificates
 from redbroker.operations.rules import check_rules
 from redbroker.operations.tier_findings import check_tier
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.durability import Durability
+    from redbroker.engine.metadata.durability import Durability
+    from redbroker.settings.config import Settings
 
 __all__ = ["STOPS_ALL", "Finding", "alike", "examine", "rule_of"]
 

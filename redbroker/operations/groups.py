@@ -7,15 +7,15 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from redbroker.client.app.retries import retry_stems
-from redbroker.engine.cluster.changes import places
+from redbroker.app.retries import retry_stems
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, did_you_mean, raised
+from redbroker.base.types import TopicPartition
+from redbroker.engine.audit.changes import places
 from redbroker.engine.groups.offsets import Commit
-from redbroker.errors import ErrorCode, KafkaError, UsageError, did_you_mean, raised
 from redbroker.operations.clusters import is_port, report
 from redbroker.operations.lookups import find_topic, quoted, topic_named
 from redbroker.operations.positions import Position, resolve
 from redbroker.reports import everything
-from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from redbroker.errors import ErrorCode, KafkaError, did_you_mean
+from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean
 from redbroker.reports import everything
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.clusters import Cluster
 
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
-from redbroker.errors import UsageError
-from redbroker.logs import printable
-from redbroker.text_files import without_quotes
+from redbroker.base.errors import UsageError
+from redbroker.base.logs import printable
+from redbroker.base.text_files import without_quotes
 
 Label = Callable[[str], str]
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal
 
+from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import Read, ReadResult
-from redbroker.errors import KafkaError
 from redbroker.operations.payload import Payload
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.clusters import Cluster
     from redbroker.wire.records import Record
 

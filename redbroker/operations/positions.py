@@ -12,14 +12,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from redbroker.errors import UsageError, raised
+from redbroker.base.errors import UsageError, raised
+from redbroker.base.units import time_ms
 from redbroker.operations.counts import records_between
 from redbroker.operations.moments import is_future, moment_ms, moment_text
-from redbroker.units import time_ms
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.log import Bounds
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.clusters import Cluster
 
 STEPS_MAX = 20

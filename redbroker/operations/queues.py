@@ -16,21 +16,21 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
-from redbroker.client.app.queues.options import level_names
-from redbroker.client.app.queues.timetable import times_of
-from redbroker.client.app.queues.waiting_jobs import cancel
-from redbroker.engine.cluster.configs import dlq_of
+from redbroker.app.jobs.options import level_names
+from redbroker.app.jobs.timetable import times_of
+from redbroker.app.jobs.waiting_jobs import cancel
+from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean
+from redbroker.base.types import portions
 from redbroker.engine.log.log import values
-from redbroker.errors import ErrorCode, KafkaError, did_you_mean
+from redbroker.engine.metadata.configs import dlq_of
 from redbroker.operations.dead_letters import waiting_in
 from redbroker.operations.groups import snapshot
 from redbroker.reports.groups import BACKLOG
-from redbroker.types import portions
 from redbroker.wire.records import iter_records
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.delayed import Schedule
     from redbroker.operations.clusters import Cluster
 

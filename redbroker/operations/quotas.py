@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from decimal import Decimal
 
-from redbroker.errors import UsageError
+from redbroker.base.errors import UsageError
+from redbroker.base.units import size_bytes
 from redbroker.operations.names import Label, as_flag, user_name
 from redbroker.security.quotas import (
     CONNECTIONS,
@@ -16,7 +17,6 @@ from redbroker.security.quotas import (
     QuotaEntity,
     entity_of,
 )
-from redbroker.units import size_bytes
 
 NAMES = {
     PRODUCER_BYTES: "produce",

@@ -8,15 +8,15 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.engine.log.log import Read, ReadResult
-from redbroker.errors import ErrorCode, KafkaError, raised
 from redbroker.operations.payload import Payload
 from redbroker.wire.records import Record, read_header
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.log import StoredBatch
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.clusters import Cluster
     from redbroker.wire.records import BatchHeader
 

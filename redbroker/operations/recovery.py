@@ -8,20 +8,20 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.errors import UsageError
 from redbroker.engine import Engine
-from redbroker.engine.cluster.changes import record_alone
-from redbroker.engine.cluster.durability import Durability
-from redbroker.engine.cluster.level import check_level
+from redbroker.engine.audit.changes import record_alone
 from redbroker.engine.keys import MetaKeys
+from redbroker.engine.metadata.durability import Durability
+from redbroker.engine.metadata.level import check_level
 from redbroker.engine.tier.bucket import Bucket
 from redbroker.engine.tier.owner import Owner
 from redbroker.engine.tier.recovery import Recovery, choose_cluster
-from redbroker.errors import UsageError
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.storage import Storage
+    from redbroker.settings.config import Settings
 
 
 async def recover(

@@ -18,19 +18,19 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
-from redbroker.background import shielded
-from redbroker.client.app.queues.job import UNIQUE
+from redbroker.app.jobs.job import UNIQUE
+from redbroker.base.background import shielded
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.client.errors import BrokenBatchError
 from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges
 from redbroker.engine.shares.dead_letters import MESSAGES
-from redbroker.errors import ErrorCode, KafkaError, UsageError
 from redbroker.operations.clusters import is_port
 from redbroker.operations.dead_letters import Letter, Span, cause_kind, letters, resent_of, span_of
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
     from redbroker.client.connection import Connection
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.clusters import Cluster
     from redbroker.operations.port.port import Port
     from redbroker.operations.port.senders import PortSender

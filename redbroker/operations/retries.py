@@ -6,18 +6,18 @@ import asyncio
 import re
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from redbroker.client.app.retries import history_of
+from redbroker.app.retries import history_of
+from redbroker.base.errors import raised
+from redbroker.base.types import TopicPartition, portions
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.groups.lag import first_unread
-from redbroker.errors import raised
 from redbroker.operations.counts import records_between
 from redbroker.operations.nearest import nearest_record
-from redbroker.types import TopicPartition, portions
 
 if TYPE_CHECKING:
-    from redbroker.client.app.retries import History
+    from redbroker.app.retries import History
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
 
 RETRY_TOPIC = re.compile(r".+\.retry-[0-9]+")
 TOPICS_AT_ONCE = 50

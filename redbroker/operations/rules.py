@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from redbroker.config import DEFAULTS
-from redbroker.engine.cluster.features import FOLLOWS_RULES
-from redbroker.engine.cluster.own_rules import Values, set_command
+from redbroker.engine.metadata.features import FOLLOWS_RULES
+from redbroker.engine.metadata.own_rules import Values, set_command
 from redbroker.engine.redis.checks import Finding
-from redbroker.kafka_configs.tables import OWN_DYNAMIC, RULES
-from redbroker.kafka_configs.values import as_text
+from redbroker.settings.config import DEFAULTS
+from redbroker.settings.kafka_configs.tables import OWN_DYNAMIC, RULES
+from redbroker.settings.kafka_configs.values import as_text
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine

@@ -12,14 +12,14 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.value_limits import check_json
+from redbroker.base.value_limits import check_json
 from redbroker.wire.schema_ids import FromHeader, head_of, with_id
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.schemas.readers import Readers
     from redbroker.schemas.registry import Written
     from redbroker.schemas.schema import Reader, Schema
+    from redbroker.settings.config import Settings
     from redbroker.wire.records import Record
 
 __all__ = ["Decoded", "SchemaValues"]

@@ -12,7 +12,7 @@ from redbroker.security.quotas import QuotaEntity, Quotas, pack_quotas, unpack_q
 from redbroker.security.users import users_of
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.security import Security
+    from redbroker.engine.metadata.security import Security
     from redbroker.operations.clusters import Cluster
     from redbroker.operations.port.security import PortSecurity
     from redbroker.security.scram import Mechanism

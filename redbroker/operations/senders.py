@@ -7,19 +7,19 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from redbroker.client.app.queues.job import ID
-from redbroker.client.app.queues.repeated import repeated
-from redbroker.client.app.queues.waiting_jobs import UNIQUE_PARTITION
+from redbroker.app.jobs.job import ID
+from redbroker.app.jobs.repeated import repeated
+from redbroker.app.jobs.waiting_jobs import UNIQUE_PARTITION
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.producer.producer import Producer
 from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges, save_resent, take_resending
 from redbroker.engine.shares.delayed import new_id
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.clusters import DELIVERY_TIMEOUT_MS
 from redbroker.wire.records import build_batch
 
 if TYPE_CHECKING:
     from redbroker.client.connection import Connection
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.dead_letters import Letter
 
 TAKEN = "an unfinished job has the same unique text"

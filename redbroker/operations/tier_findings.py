@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.engine.cluster.features import TIER
+from redbroker.base.errors import KafkaError
 from redbroker.engine.keys import MetaKeys
+from redbroker.engine.metadata.features import TIER
 from redbroker.engine.redis.checks import Finding
 from redbroker.engine.tier.bucket import Bucket
 from redbroker.engine.tier.failures import read_tier
 from redbroker.engine.tier.owner import ONLY_READ, Owner
 from redbroker.engine.tier.stats import FAILURES
 from redbroker.engine.tier.status import overdue, tier_status
-from redbroker.errors import KafkaError
 from redbroker.operations.topics import bounds_of
 from redbroker.operations.wording import age, counted, size
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.tier.stats import Failure
 
 LATE_S = 300

@@ -6,13 +6,13 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.tier.checking import Checked, Checking
 from redbroker.engine.tier.failures import read_tier
 from redbroker.engine.tier.owner import EMPTY, Owner
 from redbroker.engine.tier.stats import FAILURES
 from redbroker.engine.tier.status import TierStatus, tier_status
-from redbroker.errors import ErrorCode, KafkaError, raised
 from redbroker.operations.lookups import topic_named
 from redbroker.operations.topics import bounds_of
 

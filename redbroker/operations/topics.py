@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.engine.cluster.changes import record_trim
-from redbroker.errors import ErrorCode, KafkaError, UsageError, raised
-from redbroker.kafka_configs.types import ConfigSource, Described
-from redbroker.kafka_configs.values import describe_topic, static_configs
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
+from redbroker.base.types import TopicPartition
+from redbroker.engine.audit.changes import record_trim
 from redbroker.operations.clusters import is_port, report
 from redbroker.operations.counts import records_between
 from redbroker.operations.lookups import topic_named
 from redbroker.operations.moments import is_future, moment_text
 from redbroker.operations.positions import Position, resolve
 from redbroker.reports import everything
-from redbroker.types import TopicPartition
+from redbroker.settings.kafka_configs.types import ConfigSource, Described
+from redbroker.settings.kafka_configs.values import describe_topic, static_configs
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.log import Bounds
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.clusters import Cluster
 
 DAMAGED = {ErrorCode.CORRUPT_MESSAGE, ErrorCode.UNKNOWN_SERVER_ERROR}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from redbroker.errors import UsageError
+from redbroker.base.errors import UsageError
 from redbroker.security.scram import ITERATIONS_NEW, Mechanism, derive
 from redbroker.security.users import Users, field_of, fields_of
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from redbroker.errors import ErrorCode, KafkaError, did_you_mean
+from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine

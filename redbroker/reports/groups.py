@@ -23,9 +23,9 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.errors import KafkaError, raised
 from redbroker.engine.groups.group_types import owners_of
 from redbroker.engine.groups.maintenance import require_empty
-from redbroker.errors import KafkaError, raised
 from redbroker.machines.share_group import ShareGroup
 from redbroker.machines.streams.group import StreamsGroup, configured_with, partitions_of
 from redbroker.machines.streams.internal_topics import Status
@@ -33,11 +33,11 @@ from redbroker.machines.subscriptions import resolve
 from redbroker.reports.applications import applications_of
 
 if TYPE_CHECKING:
+    from redbroker.base.types import TopicPartition
     from redbroker.engine import Engine
     from redbroker.engine.groups.lag import GroupLag, Lag
     from redbroker.machines.group import Group
     from redbroker.reports import Question
-    from redbroker.types import TopicPartition
 
 Snapshot = dict[str, Any]
 BACKLOG = ("waiting", "running", "retrying", "delayed")

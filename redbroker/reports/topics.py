@@ -6,15 +6,15 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.offset_ranges import load_resent
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.kafka_configs.tables import TOPIC_CONFIGS
-from redbroker.kafka_configs.values import static_configs
 from redbroker.reports.applications import applications_with
+from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
+from redbroker.settings.kafka_configs.values import static_configs
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.reports import Question
 
 COUNT_CALLS_MAX = 200

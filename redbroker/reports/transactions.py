@@ -7,13 +7,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from redbroker.errors import ErrorCode, KafkaError, did_you_mean, raised
+from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean, raised
 from redbroker.machines.transaction import LATER_STATE, Transaction
 from redbroker.reports.topics import records_in_ranges
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.reports import Question
 
 ATTEMPTS = 5

@@ -8,7 +8,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any
 
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.schemas.avro_limits import check_of
 from redbroker.schemas.avro_reading import Resolution
 from redbroker.schemas.avro_types import Type, bare, parse

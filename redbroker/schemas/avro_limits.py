@@ -9,8 +9,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from redbroker.base.value_limits import DEPTH_MAX, ITEMS_MAX, TOO_MANY, items_max
 from redbroker.schemas.avro_types import Type
-from redbroker.value_limits import DEPTH_MAX, ITEMS_MAX, TOO_MANY, items_max
 from redbroker.wire.record_set import read_varint
 
 __all__ = ["check_of"]

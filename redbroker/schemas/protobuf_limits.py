@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from redbroker.errors import KafkaError
-from redbroker.value_limits import ITEMS_MAX, TOO_MANY, items_max
+from redbroker.base.errors import KafkaError
+from redbroker.base.value_limits import ITEMS_MAX, TOO_MANY, items_max
 from redbroker.wire.record_set import read_varint
 
 __all__ = ["UNSET_IN_CLASS", "check_of"]

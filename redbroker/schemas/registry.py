@@ -17,8 +17,8 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote
 
-from redbroker.errors import install_fix
-from redbroker.timeouts import timeout
+from redbroker.base.errors import install_fix
+from redbroker.base.timeouts import timeout
 
 __all__ = [
     "Registry",

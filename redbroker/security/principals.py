@@ -11,7 +11,7 @@ import re
 import re2
 from cryptography import x509
 
-from redbroker.config import SettingsError
+from redbroker.settings.config import SettingsError
 
 __all__ = ["NoPrincipalError", "PrincipalRules", "distinguished_name", "subject"]
 

@@ -18,7 +18,7 @@ import math
 from collections.abc import Mapping
 from typing import Final, NamedTuple, TypeVar
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.security.addresses import is_address, normal_address
 
 __all__ = [

@@ -1,8 +1,13 @@
 """Stream processing, as in Kafka Streams, with its state in Redis.
 
-    stream.py ──► topology.py     what the app declares: a graph of operations
-    task.py                       one partition of it at work: inputs.py ──► operators/ ──► outputs.py
-    store.py, timers.py           its state, which any process can read
+    stream.py, table.py ──► topology.py     what the app declares: a graph of operations
+    tasks/                                  one partition of it at work: inputs.py ──► operators/ ──► outputs/
+    stores/                                 its state, which any process can read (query.py)
+    values/                                 keys and values as stores and internal topics have them
 
-`redbroker/client/app/streams.py` assigns the tasks to processes.
+`redbroker/app/streams/runner.py` assigns the tasks to processes.
 """
+
+from redbroker.base.earlier_names import keep_import_paths
+
+keep_import_paths(__name__)

@@ -9,13 +9,13 @@ if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import StateReads
     from redbroker.streams.batch_size import BatchSize
     from redbroker.streams.counts import Counts
-    from redbroker.streams.history import History
-    from redbroker.streams.outputs import Outputs
-    from redbroker.streams.references import References
-    from redbroker.streams.store import Store
+    from redbroker.streams.outputs.outputs import Outputs
+    from redbroker.streams.stores.history import History
+    from redbroker.streams.stores.references import References
+    from redbroker.streams.stores.store import Store
+    from redbroker.streams.stores.timers import Timers
+    from redbroker.streams.stores.window_store import WindowStore
     from redbroker.streams.stream_time import StreamTime
-    from redbroker.streams.timers import Timers
-    from redbroker.streams.window_store import WindowStore
 
 __all__ = ["Clock", "TaskContext"]
 

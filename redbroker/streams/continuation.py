@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable
 from typing import TypeVar
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.streams.description import PRIVATE, Application, Described, StoredState, SubtopologyDescription
 
 __all__ = ["adopt", "check_partition"]

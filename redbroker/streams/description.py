@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from redbroker.errors import known_later
+from redbroker.base.errors import known_later
 
 __all__ = ["PRIVATE", "Application", "Operation", "StoredState", "SubtopologyDescription", "read_application"]
 
@@ -20,7 +20,7 @@ PRIVATE = "private"
 
 
 class Described(BaseModel):
-    """A part of a description. It keeps what a later version has added, see `redbroker/later_fields.py`."""
+    """A part of a description. It keeps what a later version has added, see `redbroker/base/later_fields.py`."""
 
     model_config = ConfigDict(extra="allow")
 

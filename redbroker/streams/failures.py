@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
+    from redbroker.base.types import ConsumerRecord
     from redbroker.streams.records import Headers
     from redbroker.streams.topology import Source
-    from redbroker.types import ConsumerRecord
 
 __all__ = ["DeadLetter", "Failures"]
 

@@ -10,9 +10,9 @@ from typing_extensions import TypeVar
 
 from redbroker.streams.operator import Operator
 from redbroker.streams.operators.sink import Sink
-from redbroker.streams.own_types import Types
-from redbroker.streams.serdes import JSON, TEXT, Serde
 from redbroker.streams.topology import Node, Source, StoreFormat, Topology, wrong
+from redbroker.streams.values.own_types import Types
+from redbroker.streams.values.serdes import JSON, TEXT, Serde
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext

@@ -15,11 +15,11 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.streams.flow import K, V
 from redbroker.streams.functions import call_each
 from redbroker.streams.query import Query, Stores
-from redbroker.streams.view import Rows
+from redbroker.streams.stores.view import Rows
 
 if TYPE_CHECKING:
     from redbroker.engine.keys import TaskKeys

@@ -14,17 +14,17 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean, known_later
+from redbroker.base.types import portions
 from redbroker.engine.keys import TaskKeys
 from redbroker.engine.streams.applications import Applications
-from redbroker.errors import ErrorCode, KafkaError, did_you_mean, known_later
 from redbroker.streams.description import PRIVATE, Application, read_application
-from redbroker.streams.key_window import read_windows
-from redbroker.streams.own_types import partition_key
-from redbroker.streams.serdes import BYTES, Serde
-from redbroker.streams.store import TIME
-from redbroker.streams.windowed_key import WindowedKey, windowed
+from redbroker.streams.stores.key_window import read_windows
+from redbroker.streams.stores.store import TIME
+from redbroker.streams.values.own_types import partition_key
+from redbroker.streams.values.serdes import BYTES, Serde
+from redbroker.streams.values.windowed_key import WindowedKey, windowed
 from redbroker.streams.windows import window_ends
-from redbroker.types import portions
 from redbroker.wire.partitioner import partition_of
 
 if TYPE_CHECKING:

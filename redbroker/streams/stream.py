@@ -17,8 +17,8 @@ from inspect import isgenerator
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypedDict, TypeVar, Unpack, overload
 
-from redbroker.arguments import whole_number
-from redbroker.engine.cluster.topic import check_topic_argument
+from redbroker.base.arguments import whole_number
+from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.durations import in_ms
 from redbroker.streams.flow import Flow, K, New, Result, V, add_source
 from redbroker.streams.functions import check_initial, fold, over, over_values, own_copy, with_key
@@ -34,11 +34,11 @@ from redbroker.streams.operators.sink import Sink, SinkByRecord
 from redbroker.streams.operators.stream_join import StreamJoin
 from redbroker.streams.operators.table_lookup import TableLookup
 from redbroker.streams.records import Records
-from redbroker.streams.serdes import OwnSerde, Serde
 from redbroker.streams.table import Table, stored_table, to_table
 from redbroker.streams.topology import StoreFormat, encoding, wrong
+from redbroker.streams.values.serdes import OwnSerde, Serde
+from redbroker.streams.values.windowed_key import WindowedSerde
 from redbroker.streams.windowed import Windowed
-from redbroker.streams.windowed_key import WindowedSerde
 from redbroker.streams.windows import Windows, check_windows
 
 if TYPE_CHECKING:

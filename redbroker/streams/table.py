@@ -28,9 +28,9 @@ from redbroker.streams.operators.table_aggregate import TableAggregate, by_group
 from redbroker.streams.operators.table_join import JoinedView, RowJoiner, TableJoin
 from redbroker.streams.operators.table_source import TableSource
 from redbroker.streams.operators.versioned_table import VersionedTable, VersionedView
-from redbroker.streams.serdes import BYTES, Serde
+from redbroker.streams.stores.view import ChangedView, StoredView, View
 from redbroker.streams.topology import Node, StoreFormat, wrong
-from redbroker.streams.view import ChangedView, StoredView, View
+from redbroker.streams.values.serdes import BYTES, Serde
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext

@@ -14,12 +14,12 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal
 
-from redbroker.engine.cluster.topic import check_topic_argument
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.description import Application, Operation, StoredState, SubtopologyDescription
-from redbroker.streams.own_types import Types
-from redbroker.streams.serdes import Serde
-from redbroker.streams.windowed_key import WindowedSerde
+from redbroker.streams.values.own_types import Types
+from redbroker.streams.values.serdes import Serde
+from redbroker.streams.values.windowed_key import WindowedSerde
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext

@@ -16,18 +16,18 @@ from redbroker.streams.operators.key_windows import KeyWindowView
 from redbroker.streams.operators.sessions import Sessions
 from redbroker.streams.operators.sliding import Sliding
 from redbroker.streams.operators.time_windows import FinalTimeWindows, TimeWindowUpdates
+from redbroker.streams.stores.window_store import WindowView
 from redbroker.streams.table import Table
 from redbroker.streams.topology import StoreFormat, wrong
-from redbroker.streams.window_store import WindowView
-from redbroker.streams.windowed_key import WindowedKey, windowed
+from redbroker.streams.values.windowed_key import WindowedKey, windowed
 from redbroker.streams.windows import SessionWindows, SlidingWindows, TimeWindows, Windows
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.operator import Operator
-    from redbroker.streams.serdes import Serde
+    from redbroker.streams.stores.view import View
     from redbroker.streams.stream import Stream
-    from redbroker.streams.view import View
+    from redbroker.streams.values.serdes import Serde
 
 __all__ = ["Windowed"]
 

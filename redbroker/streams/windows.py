@@ -19,7 +19,7 @@ from datetime import date, datetime, timedelta
 from itertools import repeat
 from typing import Literal, get_args
 
-from redbroker.arguments import zone
+from redbroker.base.arguments import zone
 from redbroker.streams.durations import MS, in_ms
 from redbroker.streams.topology import wrong
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import cramjam
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
     fast_zlib = zlib

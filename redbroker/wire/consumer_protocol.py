@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from redbroker.types import TopicPartition
+from redbroker.base.types import TopicPartition
 from redbroker.wire.schema import MalformedMessage, decoder, encoder, parse
 
 SUBSCRIPTION = parse(

@@ -21,7 +21,7 @@ from operator import attrgetter
 from typing import NamedTuple
 from uuid import UUID
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.wire.records import LENGTH_END, OFFSET_AND_EPOCH, Buffer, crc32c
 
 __all__ = ["HEAD_BYTES", "AbortedRange", "Block", "DamagedObject", "Head", "ObjectWriter", "check_blocks", "read_head"]

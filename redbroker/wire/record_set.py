@@ -17,7 +17,7 @@ import contextlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 
 try:  # optional: needs a C compiler and Python's headers at installation
     from redbroker.wire import _record_set as compiled

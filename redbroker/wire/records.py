@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 
 from fastcrc import crc32
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.wire.compression import CODECS, compress, decompress
 from redbroker.wire.record_set import Record, Shape, count_headers, decode_records, join_records, split_records
 

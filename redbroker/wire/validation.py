@@ -14,7 +14,7 @@ stored without changes.
 
 from __future__ import annotations
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.wire.compression import NAMES, ZSTD, decompress
 from redbroker.wire.record_set import RECORD_BYTES_MIN, is_compiled, newest_time
 from redbroker.wire.records import (

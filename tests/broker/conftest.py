@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from redbroker.broker.api import load
-from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.settings.config import Settings
 from tests.support.certificates import Authority
 from tests.support.quorum import Quorum
 from tests.support.raw import Stage

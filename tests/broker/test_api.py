@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import APIS, Api, load, span
 from redbroker.broker.api.__main__ import table
-from redbroker.errors import ErrorCode, KafkaError
 from tests.support.kafka_jars import jars, tool
 from tests.support.requests import VALUES, error_codes, filled
 from tests.support.tools import fetched

@@ -11,6 +11,7 @@ from typing import Any
 import orjson
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import (
     alter_client_quotas,
     delete_groups,
@@ -22,17 +23,16 @@ from redbroker.broker.api import (
 from redbroker.broker.audit import CLIENT_LINES_MAX, LINES_MAX, Audit, Event
 from redbroker.broker.server import serving
 from redbroker.broker.session import Session
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster import security
-from redbroker.engine.cluster.stored_audit import Part
+from redbroker.engine.audit.stored_audit import Part
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import MetaKeys, SecurityKeys
+from redbroker.engine.metadata import security
 from redbroker.engine.redis.rights import acl_rules
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.metrics import Text
 from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
 from redbroker.security.quotas import PRODUCER_BYTES, QuotaEntity, pack_quotas
+from redbroker.settings.config import Settings
 from tests.support.failures import paused
 from tests.support.waiting import until
 from tests.support.worker import DirectWorker, only

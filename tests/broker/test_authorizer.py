@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import (
     APIS,
     Api,
@@ -43,13 +44,12 @@ from redbroker.broker.dispatch import read_request, respond
 from redbroker.broker.requests.config_resources import AUTHORIZER
 from redbroker.broker.server import Server
 from redbroker.broker.session import Session
-from redbroker.config import Settings
 from redbroker.engine.log.log import Append
-from redbroker.errors import ErrorCode
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.machines.streams.heartbeat import StreamsHeartbeat
 from redbroker.machines.streams.topology import Subtopology, Topology
 from redbroker.security.acls import AclBinding, PatternType, Permission
+from redbroker.settings.config import Settings
 from tests.support.memberships import Membership, joined
 from tests.support.raw import RawEngine
 from tests.support.requests import TOPIC_FIELDS, VALUES, error_codes, filled

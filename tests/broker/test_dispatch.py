@@ -9,12 +9,12 @@ from typing import Any, cast
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import APIS, load
 from redbroker.broker.dispatch import JOIN_BYTES, encode, joined, read_request, respond
 from redbroker.broker.server import Server
 from redbroker.broker.session import CloseConnection, Session
-from redbroker.config import Settings
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.settings.config import Settings
 from tests.support.raw import (
     BARE_KEY,
     BROKEN_KEY,

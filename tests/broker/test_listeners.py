@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from redbroker.broker.listeners import Listener, listeners_of
-from redbroker.config import Settings, SettingsError
+from redbroker.settings.config import Settings, SettingsError
 
 
 def test_without_listeners_there_is_one_at_host_and_port() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from redbroker.broker import memory_limit
-from redbroker.config import Settings
+from redbroker.settings.config import Settings
 
 
 def test_the_default_is_a_share_of_the_memory(monkeypatch: Any, tmp_path: Any) -> None:

@@ -9,13 +9,13 @@ from typing import Any, cast
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker import quotas as module
 from redbroker.broker.api import create_partitions, create_topics, delete_topics, fetch, metadata, produce
 from redbroker.broker.metrics.exporter import Exporter
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.session import Session
 from redbroker.broker.state.connection_state import ConnectionState
-from redbroker.errors import ErrorCode
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES, REQUEST_TIME, QuotaEntity, pack_quotas
 from tests.support.waiting import until
 from tests.support.worker import DirectWorker, a_batch, only, records_of

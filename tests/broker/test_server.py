@@ -11,10 +11,10 @@ from typing import Any, cast
 import anyio
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.server import Server, serving
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.settings.config import Settings
 from tests.support.raw import (
     API_VERSIONS,
     DELAYED_KEY,

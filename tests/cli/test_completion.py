@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
+from redbroker.settings.config import Settings
 from tests.support.command import command
 from tests.support.logins import set_password
 from tests.support.servers import Server

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from redbroker.kafka_configs.tables import RULES
+from redbroker.settings.kafka_configs.tables import RULES
 from tests.support.command import as_json, command
 
 pytestmark = pytest.mark.usefixtures("storage")

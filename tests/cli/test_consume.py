@@ -13,15 +13,15 @@ from typing import Any
 import orjson
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.server import serving
 from redbroker.cli import grep
 from redbroker.cli.consume import json_printer, text_printer
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.tier.bucket import Bucket, MissingObject
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.reader import Reader
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.command import REDBROKER, command, failure, own_process
 from tests.support.servers import Server

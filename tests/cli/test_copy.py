@@ -9,9 +9,9 @@ from typing import Any
 import orjson
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli.copy import BatchWriter
 from redbroker.engine.log.log import Append
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.reader import Reader
 from redbroker.wire.records import Record, build_batch
 from tests.support.command import as_json, command, failure

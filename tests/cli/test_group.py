@@ -16,12 +16,12 @@ import pytest
 
 from redbroker.broker.api import load
 from redbroker.cli.group_view import changes, headline
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import Append
 from redbroker.machines.share_group import ShareHeartbeat
+from redbroker.settings.config import Settings
 from tests.support.command import REDBROKER, as_json, command
 from tests.support.memberships import joined
 from tests.support.servers import Server

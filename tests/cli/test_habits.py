@@ -2,12 +2,12 @@
 
 import pytest
 
+from redbroker.base.errors import UsageError
+from redbroker.base.text_files import without_quotes
 from redbroker.cli.habits import check_pasted
 from redbroker.cli.shared import pairs
-from redbroker.config import Settings
-from redbroker.errors import UsageError
 from redbroker.operations.names import check_plain, user_name
-from redbroker.text_files import without_quotes
+from redbroker.settings.config import Settings
 
 
 @pytest.mark.parametrize("flag", ["–partitions", "—partitions=3", "–-p", "−p"])

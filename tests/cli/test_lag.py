@@ -11,14 +11,14 @@ import time
 import orjson
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.cli.lag import parse_limit, render
 from redbroker.cli.output import console
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append
-from redbroker.errors import ErrorCode, KafkaError, UsageError
 from redbroker.operations.lag import lag_rows
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.command import REDBROKER, as_json, command, failure
 from tests.support.servers import Server

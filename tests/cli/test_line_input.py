@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import UsageError
 from redbroker.cli.line_input import portions
-from redbroker.errors import UsageError
 
 TEXT = "naïve:first\n👍:second\n"
 

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
+from redbroker.base.errors import UsageError
 from redbroker.cli.line_records import Lines
-from redbroker.errors import UsageError
 
 
 def lines(*, key: bytes | None = None, json: bool = False, partition: int | None = None) -> Lines:

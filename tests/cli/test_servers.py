@@ -12,7 +12,7 @@ import pytest
 from redbroker.cli import serve
 from redbroker.cli.application import application
 from redbroker.cli.servers import server_of
-from redbroker.config import Settings
+from redbroker.settings.config import Settings
 
 NEVER_AT_START = {
     "click", "cryptography", "jinja2", "jwt", "obstore", "prometheus_client", "pydantic", "redis", "rich", "starlette",

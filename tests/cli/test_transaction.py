@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
-from redbroker.errors import ErrorCode
+from redbroker.settings.config import Settings
 from tests.support.command import as_json, command, failure
 from tests.support.errors import raises_code
 from tests.support.servers import Server

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from redbroker import Producer
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.storage import StorageError
+from redbroker.settings.config import Settings
 from tests.support.certificates import Authority
 from tests.support.command import command, own_process
 from tests.support.quorum import COPY_OPTIONS, Quorum, Voter, a_quorum

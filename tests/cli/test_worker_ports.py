@@ -9,7 +9,7 @@ import pytest
 
 from redbroker.broker.listeners import listeners_of
 from redbroker.cli.worker_ports import settings_of_each
-from redbroker.config import Settings, SettingsError
+from redbroker.settings.config import Settings, SettingsError
 
 
 def test_each_worker_has_the_next_ports_and_addresses_of_all_listeners() -> None:

@@ -16,7 +16,7 @@ import pytest
 from examples.clients import Consuming, Producing, create_topic, leaders
 from examples.processes import Process
 from redbroker.cli.worker_processes import STABLE_S, Worker
-from redbroker.config import Settings
+from redbroker.settings.config import Settings
 from tests.support.command import REDBROKER, own_process
 from tests.support.servers import free_port, wait_until
 

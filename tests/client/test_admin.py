@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.client.admin import Admin
 from redbroker.client.connection import Connection
 from redbroker.client.producer.producer import Producer
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import Commit
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
 from tests.support.errors import raises_code
 from tests.support.servers import Server
 

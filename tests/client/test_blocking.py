@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 
 import redbroker
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.blocking import Admin, Consumer, Producer
 from redbroker.client import blocking
 from redbroker.client.blocking import SendLimit
 from redbroker.client.errors import DeliveryError
-from redbroker.config import SettingsError
-from redbroker.errors import KafkaError
-from redbroker.types import TopicPartition
+from redbroker.settings.config import SettingsError
 from tests.support.servers import Server, wait_until
 
 ROOT = Path(__file__).parents[2]

@@ -10,7 +10,7 @@ import pytest
 from pydantic import Field
 
 from redbroker.client.config import ClientConfig, configure
-from redbroker.config import SettingsError
+from redbroker.settings.config import SettingsError
 
 
 class GadgetConfig(ClientConfig):

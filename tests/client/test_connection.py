@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from redbroker import Admin, Consumer, Producer, RedBroker, TopicPartition
+from redbroker.base.errors import KafkaError
 from redbroker.client.connection import Connection
-from redbroker.config import SettingsError
-from redbroker.errors import KafkaError
+from redbroker.settings.config import SettingsError
 from tests.support.servers import Server
 from tests.support.storages import on_masters
 

@@ -12,7 +12,7 @@ from redbroker.client.config import STORAGE_SETTINGS, ClientConfig, configure
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.foreign_settings import advice
 from redbroker.client.producer.config import ProducerConfig
-from redbroker.config import Settings
+from redbroker.settings.config import Settings
 
 LIBRDKAFKA = {
     ProducerConfig: "queue.buffering.max.ms queue.buffering.max.messages queue.buffering.max.kbytes message.timeout.ms"

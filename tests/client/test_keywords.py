@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.config import AppConfig, SubscriptionConfig
 from redbroker.client import keywords
-from redbroker.client.app.config import AppConfig, SubscriptionConfig
 from redbroker.client.config import STORAGE_SETTINGS, ClientConfig
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig

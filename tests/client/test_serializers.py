@@ -18,7 +18,7 @@ from pydantic import BaseModel, ConfigDict, Field, Json, SecretStr, computed_fie
 from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
-from redbroker.client.app.encoding import cached_serializer
+from redbroker.app.values.encoding import cached_serializer
 from redbroker.client.differences import difference
 from redbroker.client.errors import DeserializationError
 from redbroker.client.serializers import BYTES, JSON, STR, decode_record, serializer_for

@@ -13,11 +13,11 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from redbroker import blocking
+from redbroker.app.app import RedBroker
+from redbroker.app.calls.context import Context
+from redbroker.app.handlers.batch_context import BatchContext
+from redbroker.app.retries import Retry
 from redbroker.client import tracing
-from redbroker.client.app.app import RedBroker
-from redbroker.client.app.batch_context import BatchContext
-from redbroker.client.app.context import Context
-from redbroker.client.app.retries import Retry
 from redbroker.client.errors import SerializationError
 from redbroker.client.types import ConsumerRecord
 from tests.support.servers import Server

@@ -18,8 +18,8 @@ from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer, To
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from examples.clients import QUIET
-from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.settings.config import Settings
 from tests.clients.conftest import Cluster
 from tests.support.group_members import Member
 

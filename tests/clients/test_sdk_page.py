@@ -16,9 +16,9 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 import redbroker
-from redbroker.client.app.app import TypedTopic
-from redbroker.client.app.queues.queue import Queue
-from redbroker.client.app.testing import AppTest
+from redbroker.app.app import TypedTopic
+from redbroker.app.jobs.queue import Queue
+from redbroker.app.testing.app_test import AppTest
 from tests.interface.sdk import INTERNAL
 from tests.support.servers import Server
 

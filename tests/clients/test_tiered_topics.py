@@ -9,8 +9,8 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
 
+from redbroker.base.types import TopicPartition as Name
 from redbroker.engine.keys import PartitionKeys
-from redbroker.types import TopicPartition as Name
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess

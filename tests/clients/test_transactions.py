@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.settings.config import Settings
 from tests.clients.conftest import Cluster
 from tests.support.secure_clients import need_client
 from tests.support.servers import Server, free_port

@@ -15,7 +15,7 @@ import pytest
 
 from redbroker import Connection
 from redbroker.console.access import visitor_headers
-from redbroker.engine.cluster.security import Security
+from redbroker.engine.metadata.security import Security
 from redbroker.operations.acls import resources_of, wanted_acls
 from tests.support.console import QUICK, Site, running_console
 from tests.support.servers import Server

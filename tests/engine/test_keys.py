@@ -8,11 +8,11 @@ from typing import Any
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine, keys
 from redbroker.engine.slots import key_slot
-from redbroker.errors import KafkaError
-from redbroker.types import TopicPartition
+from redbroker.settings.config import Settings
 from tests.support.members import Member
 from tests.support.servers import Server
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine.storage_url import embedded_directory, storage_name, url_with_voters
+from redbroker.settings.config import Settings
 
 
 def test_the_default_folder_is_in_the_users_data_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

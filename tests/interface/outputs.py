@@ -19,13 +19,13 @@ from opentelemetry.sdk.trace import TracerProvider
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
+from redbroker.base.logs import LateHandler
 from redbroker.broker import server
 from redbroker.broker.server import Server
 from redbroker.cli.serve import addresses, print_ready
 from redbroker.client.tracing import processing, record_error
 from redbroker.client.types import ConsumerRecord
 from redbroker.console.app import PARTS
-from redbroker.logs import LateHandler
 from tests.interface.commands import commands
 from tests.interface.stage import Stage, a_stage
 from tests.support.command import command

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 MODULES = ("redbroker", "redbroker.blocking", "redbroker.pytest_plugin")
 FUNCTIONS = {"processing": "redbroker.client.tracing"}
 """Functions of other modules that the documentation names."""
-PACKAGES = ("redbroker.client", "redbroker.streams", "redbroker.types", "redbroker.errors")
+PACKAGES = ("redbroker.app", "redbroker.client", "redbroker.streams", "redbroker.base.types", "redbroker.base.errors")
 """Classes from here are listed if a listed function returns them."""
 PROTOCOLS = {
     "__aenter__", "__aiter__", "__anext__", "__await__", "__call__", "__contains__", "__enter__", "__getitem__",

@@ -8,14 +8,14 @@ import typing
 from collections.abc import Iterator
 from typing import Any
 
+from redbroker.app.config import AppConfig, SubscriptionConfig
+from redbroker.base.earlier_names import SETTINGS
 from redbroker.broker.api import APIS, load
-from redbroker.client.app.config import AppConfig, SubscriptionConfig
 from redbroker.client.config import STORAGE_SETTINGS
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
-from redbroker.config import ENV_PREFIX, Settings
-from redbroker.earlier_names import SETTINGS
-from redbroker.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
+from redbroker.settings.config import ENV_PREFIX, Settings
+from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
 
 CLIENTS = {
     "Producer": ProducerConfig,

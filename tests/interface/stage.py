@@ -17,8 +17,8 @@ from prometheus_client import CollectorRegistry
 from redbroker import Context, RedBroker, Retry
 from redbroker.broker.server import Server as Worker
 from redbroker.broker.server import serving
-from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.settings.config import Settings
 from tests.support.certificates import Authority
 from tests.support.quorum import a_quorum
 from tests.support.servers import Server

@@ -9,8 +9,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from redbroker.base.types import TopicPartition
 from redbroker.engine import keys
-from redbroker.types import TopicPartition
 
 PARTITION = TopicPartition("TOPIC", 0)
 HASH_COMMAND = re.compile(r"redis\.p?call\('H[A-Z]+', (?:[^()]|\([^()]*\))*")

@@ -14,8 +14,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from redbroker.config import Settings
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.classic_group import (
     ClassicGroup,
     Heartbeat,
@@ -30,6 +29,7 @@ from redbroker.machines.classic_group import (
 )
 from redbroker.machines.classic_types import Member
 from redbroker.machines.group import Delayed, Expire, Tick
+from redbroker.settings.config import Settings
 from tests.support.later_version import LaterVersion
 
 ZERO_MS = 1_767_225_600_000

@@ -28,14 +28,14 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from redbroker.config import Settings
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines import classic_group, consumer_group, migration
 from redbroker.machines.assigned_group import HeartbeatResponse
 from redbroker.machines.assignors import NONE, Partitions
 from redbroker.machines.classic_group import ClassicGroup, Heartbeat, JoinGroup, Leave, LeaveGroup, SyncGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.group import Delayed, Expire, GroupContext, Refresh, Tick
+from redbroker.settings.config import Settings
 from tests.machines.topics import Topic
 from tests.support.later_version import LaterVersion
 

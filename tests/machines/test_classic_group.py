@@ -12,8 +12,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from redbroker.config import Settings
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.classic_group import (
     COMPLETING,
     EMPTY,
@@ -31,6 +30,7 @@ from redbroker.machines.classic_group import (
     step,
 )
 from redbroker.machines.group import Delayed, Expire, Tick
+from redbroker.settings.config import Settings
 from tests.machines.classic_scenarios import ZERO_MS, Scenario, play
 
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("classic_*.txt"))

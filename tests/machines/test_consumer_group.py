@@ -15,12 +15,12 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from redbroker.config import Settings
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import HeartbeatResponse
 from redbroker.machines.assignors import NONE, Partitions
 from redbroker.machines.consumer_group import ConsumerGroup, ConsumerHeartbeat, from_json, step
 from redbroker.machines.group import Expire, GroupContext, Refresh, Tick
+from redbroker.settings.config import Settings
 from redbroker.wire.consumer_protocol import read_assignment, read_subscription, write_assignment
 from tests.machines.topics import Topic, of
 from tests.support.errors import code_of

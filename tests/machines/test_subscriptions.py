@@ -8,7 +8,7 @@ from uuid import UUID
 
 import pytest
 
-from redbroker.errors import ErrorCode
+from redbroker.base.errors import ErrorCode
 from redbroker.machines import subscriptions
 from redbroker.machines.subscriptions import OWNER_END, PATTERN_LENGTH_MAX, Known, matcher, resolve
 from tests.machines.topics import Topic

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import (
     COMMITTED_MAX,
     COMPLETE_ABORT,

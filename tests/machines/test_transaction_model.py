@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.machines import transaction as machine
 from redbroker.machines.transaction import (
     EPOCH_MAX,

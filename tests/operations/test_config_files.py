@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from redbroker.errors import KafkaError, UsageError
+from redbroker.base.errors import KafkaError, UsageError
 from redbroker.operations.config_files import read_file
 
 PROPERTIES = """# Kafka

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from redbroker.errors import UsageError
+from redbroker.base.errors import UsageError
 from redbroker.operations.config_units import size_of, time_of, without_units
 
 

@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 
-from redbroker.client.app.retries import PREFIX
-from redbroker.config import Settings
+from redbroker.app.retries import PREFIX
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.operations import retries
 from redbroker.operations.positions import Position, resolve
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.command import command
 from tests.support.log_transactions import LogWriter

@@ -11,10 +11,10 @@ import pytest
 from examples.processes import Process
 from redbroker.broker.listeners import listeners_of
 from redbroker.broker.shared_settings import shared_settings
-from redbroker.config import Settings
-from redbroker.engine.cluster.rendezvous import Worker
+from redbroker.engine.metadata.rendezvous import Worker
 from redbroker.operations import exposure
 from redbroker.operations.exposure import check_settings, check_workers
+from redbroker.settings.config import Settings
 from tests.support.certificates import Authority
 from tests.support.command import command
 from tests.support.servers import Server

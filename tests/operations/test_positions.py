@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from redbroker.errors import UsageError
+from redbroker.base.errors import UsageError
 from redbroker.operations.positions import Position
 
 

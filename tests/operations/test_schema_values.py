@@ -11,10 +11,11 @@ import pytest
 from confluent_kafka.schema_registry import Schema
 
 from redbroker import Avro, JsonSchema, Protobuf, RedBroker
-from redbroker.config import Settings
-from redbroker.console import context, messages
+from redbroker.console import context
+from redbroker.console.pages import messages
 from redbroker.operations import schema_values
 from redbroker.operations.schema_values import SchemaValues
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record
 from tests.support.command import command
 from tests.support.console import running_console

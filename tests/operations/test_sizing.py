@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Appended
 from redbroker.operations.sizing import (
@@ -23,6 +22,7 @@ from redbroker.operations.sizing import (
     Prices,
     need,
 )
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server
 from tests.support.waiting import until

@@ -10,10 +10,10 @@ from typing import Any
 import orjson
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.operations.tier_findings import check_tier
+from redbroker.settings.config import Settings
 from tests.support.s3 import S3Server
 from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, put, tiered_engine

@@ -8,7 +8,8 @@ from random import Random
 import pytest
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto, SourceCodeInfo
 
-from redbroker import Protobuf, SerializationError, value_limits
+from redbroker import Protobuf, SerializationError
+from redbroker.base import value_limits
 from redbroker.schemas import protobuf_limits
 from redbroker.schemas.protobuf_limits import check_of
 from tests.support.schemas import orders_with

@@ -14,8 +14,8 @@ from cryptography.x509.oid import NameOID
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.config import SettingsError
 from redbroker.security.principals import NoPrincipalError, PrincipalRules, distinguished_name, subject
+from redbroker.settings.config import SettingsError
 
 JAVA = json.loads((Path(__file__).parent / "java_names.json").read_text())
 """X.501 names (DER, in hex), and what `new X500Principal(der).getName()` of Java 25 returns for each."""

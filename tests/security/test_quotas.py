@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.errors import ErrorCode
+from redbroker.base.errors import ErrorCode
 from redbroker.security.quotas import (
     CONNECTIONS,
     CONSUMER_BYTES,

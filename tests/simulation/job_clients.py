@@ -10,7 +10,7 @@ import random
 from typing import Any
 
 from redbroker import Job, JobError, RedBroker, Retry
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 from tests.system.faults.history import History
 from tests.system.faults.place import ATTEMPTS, LOCK_S, Place
 from tests.system.faults.queue_clients import OnPurpose, is_poison

@@ -23,8 +23,8 @@ from dataclasses import dataclass
 from random import Random
 
 from redbroker import Consumer, TopicPartition
-from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.settings.config import Settings
 from tests.simulation import job_clients
 from tests.simulation.job_clients import FUNCTIONS
 from tests.simulation.nemesis import Nemesis

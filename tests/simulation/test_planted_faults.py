@@ -44,7 +44,7 @@ FAULTS = {
         "[each for each in reversed(aborted) if batches and each.first_offset >= batches[0].base_offset]",
     ),
     "the SDK commits a failed record before its retry is stored": Planted(
-        "handlers", "client/app/processor.py", f"await {COPY}", f"__import__('asyncio').ensure_future({COPY})"
+        "handlers", "app/handlers/processor.py", f"await {COPY}", f"__import__('asyncio').ensure_future({COPY})"
     ),
     "a member can acknowledge the job of another": Planted(
         "queues", "engine/lua/acknowledge.lua", "to < offset or holder ~= owner or", "to < offset or"
@@ -56,7 +56,7 @@ FAULTS = {
         "streams", "engine/lua/commit_task.lua", "if tonumber(stored) == number then return 0 end", ""
     ),
     "the changes of a row pass each other in an internal topic": Planted(
-        "streams", "streams/pipeline.py", "keeps_order = not needs_time", "keeps_order = False"
+        "streams", "streams/tasks/pipeline.py", "keeps_order = not needs_time", "keeps_order = False"
     ),
 }  # fmt: skip
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import orjson
 
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 from tests.simulation import job_clients
 from tests.simulation.job_checker import JobChecker
 from tests.simulation.network import Network

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from redbroker import RedBroker
-from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.settings.config import Settings
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ import pytest
 from redbroker import RedBroker, hopping
 from redbroker.engine.streams import stored_task
 from redbroker.streams import batch_size
-from redbroker.streams.outputs import Outputs
+from redbroker.streams.outputs.outputs import Outputs
 from redbroker.streams.stream import Stream
 from tests.support.streams import send_together
 

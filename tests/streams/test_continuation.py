@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.streams.continuation import adopt
 from redbroker.streams.description import Application
 from tests.support.later_version import add_fields, lost_fields

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
-from redbroker.client.app.retries import history_of
-from redbroker.client.app.testing import AppTest
+from redbroker.app.retries import history_of
+from redbroker.app.testing.app_test import AppTest
+from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import Append
-from redbroker.errors import KafkaError
 from redbroker.wire.records import Record, build_batch
 from tests.support.streams import send_together
 from tests.support.waiting import until

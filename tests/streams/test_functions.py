@@ -12,11 +12,11 @@ import orjson
 import pytest
 
 from redbroker import RedBroker, tumbling
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.streams.flow import Flow
 from redbroker.streams.operators.process import KeyContext
-from redbroker.streams.serdes import JSON
 from redbroker.streams.stream import Stream
+from redbroker.streams.values.serdes import JSON
 from tests.support.streams import send_together
 
 SECOND = timedelta(seconds=1)

@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from redbroker import RedBroker, WindowedKey, hopping, session, sliding, tumbling
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.streams.operators.process import KeyContext
 from redbroker.streams.windows import Windows
 from redbroker.wire.partitioner import partition_of

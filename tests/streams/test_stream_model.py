@@ -18,8 +18,8 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
-from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.settings.config import Settings
 from redbroker.streams.topology import Topology
 from tests.streams.kafka.catalogue import CATALOGUE
 from tests.streams.kafka.differences import adjusted, is_compared

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from redbroker import Connection, KafkaError, RedBroker, WindowedKey, hopping, session, sliding, tumbling
-from redbroker.streams import cache, window_store
 from redbroker.streams.operators import key_windows, time_windows
+from redbroker.streams.stores import cache, window_store
 from redbroker.streams.windows import Windows
 from tests.support.reading import reader, records
 from tests.support.servers import Server

@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
-from redbroker.client.app.processes.child_loop import Around
-from redbroker.client.app.processes.pool import Processes
-from redbroker.client.app.processes.template import Template
+from redbroker.app.calls.processes.child_loop import Around
+from redbroker.app.calls.processes.pool import Processes
+from redbroker.app.calls.processes.template import Template
 
 
 class Children:

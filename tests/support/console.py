@@ -15,10 +15,10 @@ from typing import Any, TypeVar
 import httpx
 
 from redbroker import Connection
-from redbroker.config import Settings
 from redbroker.console.access import visitor_headers
-from redbroker.console.serving import serve
+from redbroker.console.hosting.serving import serve
 from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
+from redbroker.settings.config import Settings
 
 T = TypeVar("T")
 QUICK: dict[str, Any] = {"timeout": 20, "verify": False}

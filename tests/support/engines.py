@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import raised
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Read, ReadResult
-from redbroker.errors import raised
+from redbroker.engine.metadata.topic import Topic
+from redbroker.settings.config import Settings
 
 
 def engine_on(server: Any, **settings: Any) -> AbstractAsyncContextManager[Engine]:

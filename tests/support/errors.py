@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 
 
 @contextmanager

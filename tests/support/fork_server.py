@@ -16,10 +16,16 @@ import time
 import types
 from typing import Any
 
-PACKAGES = ("broker", "client", "engine", "streams")
-NOT_THESE = ("redbroker.engine.memory", "redbroker.client.app.testing", "redbroker.client.app.blocking_test")
+PACKAGES = ("app", "broker", "client", "engine", "streams")
+NOT_THESE = ("redbroker.engine.memory", "redbroker.app.testing")
 MODULES = (
-    *("redbroker.cli.application", "redbroker.cli.serve", "redbroker.cli.voter", "redbroker.logs", "redbroker.metrics"),
+    *(
+        "redbroker.cli.application",
+        "redbroker.cli.serve",
+        "redbroker.cli.voter",
+        "redbroker.base.logs",
+        "redbroker.metrics",
+    ),
     *("anyio._backends._asyncio", "confluent_kafka", "structlog", "uvloop"),
 )
 VOTER = "redbroker.engine.quorum"

@@ -273,8 +273,8 @@ def kafka_python(config: dict[str, Any], leaving: threading.Event) -> None:
 
 async def sdk(config: dict[str, Any], leaving: threading.Event) -> None:
     """RedBroker's SDK."""
+    from redbroker.base.errors import KafkaError
     from redbroker.client.consumer.consumer import Consumer
-    from redbroker.errors import KafkaError
 
     assignment = AssignmentWriter()
     async with Consumer(
@@ -302,11 +302,11 @@ async def sdk(config: dict[str, Any], leaving: threading.Event) -> None:
 
 async def sdk_app(config: dict[str, Any], leaving: threading.Event) -> None:
     """An app of the SDK, with parallel handlers and periodic commits."""
-    from redbroker.client.app.app import RedBroker
-    from redbroker.client.app.context import Context
+    from redbroker.app.app import RedBroker
+    from redbroker.app.calls.context import Context
+    from redbroker.base.errors import KafkaError
+    from redbroker.base.types import TopicPartition
     from redbroker.client.types import OffsetAndMetadata
-    from redbroker.errors import KafkaError
-    from redbroker.types import TopicPartition
 
     app = RedBroker(
         config["storage"],

@@ -13,8 +13,8 @@ from typing import Any
 
 import scramp
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import load
-from redbroker.errors import ErrorCode
 from tests.support.worker import response_of
 
 TRIGGER = {"consumerGroup": "billing", "topic": "orders", "offsetResetPolicy": "earliest", "tls": "enable",

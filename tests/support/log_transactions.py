@@ -6,10 +6,10 @@ import itertools
 from collections.abc import Sequence
 from typing import Any
 
-from redbroker.engine.cluster.topic import Topic
+from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import Append, Appended, Log, Read, ReadResult
 from redbroker.engine.log.recent import Slice
-from redbroker.errors import KafkaError
+from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.transaction import ProducerEpoch
 from redbroker.wire.markers import marker_batch
 from redbroker.wire.records import Record, build_batch, iter_records, read_header

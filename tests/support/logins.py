@@ -13,10 +13,10 @@ from typing import Any
 
 from redbroker.broker.api import Api, sasl_authenticate, sasl_handshake
 from redbroker.broker.server import Server, serving
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.security.scram import ITERATIONS_MIN, Mechanism, derive, from_salted_password
 from redbroker.security.users import field_of
+from redbroker.settings.config import Settings
 from tests.support.raw import Client, connected, framed
 from tests.support.worker import request_frame, response_of
 

@@ -7,10 +7,10 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.groups import Groups
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.classic_group import JoinGroup, JoinGroupResponse, SyncGroup, SyncGroupResponse
-from redbroker.types import TopicPartition
 from redbroker.wire.consumer_protocol import SUBSCRIPTION, write_assignment
 from redbroker.wire.schema import encoder
 

@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import Api, heartbeat, join_group, leave_group, sync_group
-from redbroker.errors import ErrorCode
 from redbroker.wire import schema
 from tests.support.raw import framed
 from tests.support.worker import DirectWorker

@@ -20,15 +20,15 @@ from collections.abc import AsyncIterator, Iterator
 from types import SimpleNamespace
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import APIS, api
 from redbroker.broker.request_context import Draining, RequestContext
 from redbroker.broker.server import Server, serving
-from redbroker.config import Settings
-from redbroker.engine.cluster.features import Levels, common_levels
 from redbroker.engine.janitor.stats import JanitorStats
+from redbroker.engine.metadata.features import Levels, common_levels
 from redbroker.engine.tier.stats import TierStats
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.metrics import RedisStats
+from redbroker.settings.config import Settings
 
 NUMBER = "number i64"
 FREE_PORT: dict[str, Any] = {"port": 0}

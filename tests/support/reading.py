@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import ConsumerRecord, TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.consumer import Consumer
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import ConsumerRecord, TopicPartition
+from redbroker.engine.metadata.topic import Topic
 from redbroker.wire.records import Record, build_batch
 
 FIRST = TopicPartition("orders", 0)

@@ -22,7 +22,7 @@ from confluent_kafka.serialization import SerializationContext
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, text_format, timestamp_pb2
 
 from redbroker import RedBroker
-from redbroker.client.app.testing import AppTest
+from redbroker.app.testing.app_test import AppTest
 from redbroker.schemas.registry import context_of, mock_client
 
 PASSWORD = "p%40ss/w0rd"

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 
 import anyio
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.settings.config import Settings
 from tests.support.certificates import Authority
 from tests.support.logins import set_password
 from tests.support.secure_servers import PASSWORDS, PROTOCOLS, SecureServers

@@ -7,8 +7,8 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.storage import RedisStorage
-from redbroker.errors import KafkaError
 
 
 class SlowStorage:

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.scripts import Script
 from redbroker.engine.storage import Storage
-from redbroker.errors import KafkaError
+from redbroker.settings.config import Settings
 from tests.support.waiting import until
 
 

@@ -8,9 +8,9 @@ from typing import Any
 import orjson
 
 from redbroker import RedBroker
-from redbroker.client.app.testing import AppTest
+from redbroker.app.testing.app_test import AppTest
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Read
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.waiting import until
 

@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.log.log import Append, Appended, Read, ReadResult
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.tier.snapshots import Snapshots
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records
 
 TIERED = {"remote.storage.enable": "true", "retention.ms": "-1"}

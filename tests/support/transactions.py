@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from redbroker.base.errors import KafkaError
 from redbroker.client.connection import Connection
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append, Appended
-from redbroker.errors import KafkaError
+from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.transaction import Transaction
 from redbroker.wire.records import read_header
 from tests.support.servers import Server

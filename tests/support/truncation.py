@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.redis.storage import RedisStorage
-from redbroker.types import TopicPartition
 
 SAVE = """
 for i = 1, 3 do

@@ -7,9 +7,9 @@ import random
 from collections.abc import Callable
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.storage import PendingReply
-from redbroker.errors import ErrorCode, KafkaError
 
 LATE_S = 0.02
 

@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.assembly import assemble
 from redbroker.engine.lifetime import Lifetime
 from redbroker.engine.memory.server import MemoryServer
 from redbroker.engine.memory.storage import MemoryAnnouncements, MemoryDurability, MemoryStorage
+from redbroker.settings.config import Settings
 from tests.support.virtual_time import VirtualLoop
 
 

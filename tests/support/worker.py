@@ -14,9 +14,9 @@ from redbroker.broker.dispatch import read_request, respond
 from redbroker.broker.server import Server
 from redbroker.broker.session import Session
 from redbroker.broker.state.connection_state import ConnectionState
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
+from redbroker.engine.metadata.topic import Topic
+from redbroker.settings.config import Settings
 from redbroker.wire import schema
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
 

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine.quorum.adoption import adopt, finish, go_back
+from redbroker.settings.config import Settings
 from tests.engine.quorum.test_adoption import Writer, lost, master_of_records
 from tests.engine.quorum.test_adoption import processes as processes
 from tests.engine.quorum.test_adoption import voters as voters

@@ -10,11 +10,11 @@ from collections.abc import AsyncIterator
 import pytest
 
 from redbroker import Connection, Consumer, KafkaError, Producer
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import consumer_group_heartbeat, metadata
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster import own_rules
-from redbroker.errors import ErrorCode
+from redbroker.engine.metadata import own_rules
+from redbroker.settings.config import Settings
 from tests.support.command import Result, command
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -183,7 +183,7 @@ async def test_entries_of_killed_processes_expire_and_unknown_ones_are_skipped(e
 
 
 async def test_a_worker_of_an_older_version_is_reported(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("redbroker.engine.cluster.workers.ANNOUNCED", ())
+    monkeypatch.setattr("redbroker.engine.metadata.workers.ANNOUNCED", ())
     await engine.workers.refresh()
     assert "does not use the rules" not in (await run("doctor")).out
     assert "until you update them: 127.0.0.1:19092" in (await run("cluster config --set num.partitions=3")).err

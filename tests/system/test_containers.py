@@ -18,7 +18,7 @@ from confluent_kafka.admin import AdminClient
 
 from examples.clients import QUIET, create_topic, leaders
 from redbroker.broker.listeners import listeners_of
-from redbroker.config import ENV_PREFIX, Settings
+from redbroker.settings.config import ENV_PREFIX, Settings
 from tests.support.clusters import Cluster
 from tests.support.servers import Server, free_port, started, wait_until
 from tests.support.tools import missing

@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import Consumer, Producer
 
 from examples.clients import QUIET, create_topic
-from redbroker.engine.cluster.rendezvous import Rendezvous, Worker
+from redbroker.engine.metadata.rendezvous import Rendezvous, Worker
 from tests.support.servers import Server
 from tests.support.worker_process import addresses_of, running_workers
 

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from redbroker import RedBroker
-from redbroker.types import portions
+from redbroker.base.types import portions
 from tests.support.clusters import Cluster
 from tests.support.servers import wait_until
 

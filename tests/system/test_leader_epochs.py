@@ -21,7 +21,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from examples.clients import QUIET, create_topic
 from examples.processes import Process, stop_all
 from redbroker.broker.state.leader_epochs import MAX_AGE_S
-from redbroker.engine.cluster.rendezvous import Rendezvous, Worker
+from redbroker.engine.metadata.rendezvous import Rendezvous, Worker
 from redbroker.engine.slots import key_slot
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.servers import Server, wait_until

@@ -11,8 +11,8 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.settings.config import Settings
 from tests.support.command import command
 from tests.support.servers import Server, wait_until
 from tests.support.tiered import LOCAL_NOTHING, write_snapshot

@@ -12,10 +12,10 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
 from redbroker import RedBroker
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.redis.announcements import RedisAnnouncements
-from redbroker.errors import KafkaError
+from redbroker.settings.config import Settings
 from tests.engine.redis.replicated import BINARIES
 from tests.support.clusters import a_master
 from tests.support.moving_address import MovingAddress

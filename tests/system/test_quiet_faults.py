@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Appended, Read
-from redbroker.errors import KafkaError
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.clusters import Cluster
 from tests.support.engines import engine_on

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from redbroker import Admin, Connection, Consumer, Producer, RedBroker, TopicPartition
-from redbroker.client.app.testing import ManualClock, MemoryConnection
-from redbroker.config import Settings
+from redbroker.app.testing.app_test import ManualClock, MemoryConnection
+from redbroker.settings.config import Settings
 from tests.support.waiting import until
 
 OLD, NEW = 20, 100

@@ -12,7 +12,7 @@ from confluent_kafka import Consumer, Producer
 
 from examples.clients import Consuming, Producing, create_topic
 from examples.processes import Process, stop_all
-from redbroker.client.app.app import RedBroker
+from redbroker.app.app import RedBroker
 from tests.support.clusters import Cluster
 from tests.support.command import command
 from tests.support.servers import Server, wait_until

@@ -23,8 +23,8 @@ from redbroker.broker.api import (
     produce,
 )
 from redbroker.broker.server import Server, serving
-from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.settings.config import Settings
 from tests.support.raw import connected, framed
 from tests.support.worker import a_batch, only, request_frame, response_of
 

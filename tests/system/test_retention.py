@@ -15,12 +15,12 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
 from examples.processes import Process, stop_all
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append, Read
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.slots import key_slot
-from redbroker.errors import KafkaError
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
 from tests.support.clusters import Cluster
 from tests.support.servers import Server, wait_until

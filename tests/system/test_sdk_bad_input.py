@@ -22,10 +22,10 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from redbroker import Consumer, Context, DeliveryError, Producer, RedBroker, Retry
+from redbroker.base.errors import ErrorCode
+from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.client.types import ConsumerRecord
-from redbroker.errors import ErrorCode
-from redbroker.types import TopicPartition
 from tests.support.errors import raises_code
 from tests.support.servers import Server
 from tests.support.waiting import until

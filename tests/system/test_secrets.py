@@ -11,8 +11,8 @@ import pytest
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 
 from examples.processes import Process
-from redbroker.config import Settings, SettingsError
 from redbroker.engine.redis.target import parse_target
+from redbroker.settings.config import Settings, SettingsError
 from tests.support.clusters import Sentinels, a_sentinel
 from tests.support.command import command
 from tests.support.servers import Server, wait_until

@@ -12,12 +12,12 @@ import hiredis
 import pytest
 
 from redbroker.broker.api.describe_client_quotas import API as DESCRIBE_QUOTAS
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import partition_of
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.quorum.voter_file import Member, VoterFile
 from redbroker.machines.quorum.state import QuorumState
+from redbroker.settings.config import Settings
 from tests.support.command import command
 from tests.support.servers import Server, redis_binary
 from tests.support.worker import response_of

@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
-from redbroker.client.app.stream_topics import prepare
+from redbroker.app.streams.topics import prepare
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import ConsumerRecord
 from redbroker.client.clock import Clock
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Bounds
-from redbroker.errors import KafkaError
-from redbroker.streams.task import Task
-from redbroker.types import ConsumerRecord
+from redbroker.settings.config import Settings
+from redbroker.streams.tasks.task import Task
 from tests.support.servers import Server
 from tests.support.stream_process import a_process, counts, word_count
 from tests.support.unreliable import Unreliable

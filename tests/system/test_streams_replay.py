@@ -9,10 +9,10 @@ from random import Random
 import orjson
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.types import portions
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Bounds
-from redbroker.types import portions
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server
 from tests.support.stream_models import END, WITHIN_MS, Event, flows_app

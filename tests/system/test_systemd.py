@@ -8,7 +8,7 @@ from configparser import ConfigParser
 from pathlib import Path
 
 from redbroker.cli.application import COMMANDS
-from redbroker.config import Settings
+from redbroker.settings.config import Settings
 from tests.support.tools import need
 
 UNIT = Path(__file__).parents[2] / "deploy" / "redbroker.service"

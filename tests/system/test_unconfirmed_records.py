@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append, Appended
+from redbroker.engine.metadata.topic import Topic
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server, started, valkey_binary, wait_until
 from tests.support.tools import need

@@ -16,8 +16,8 @@ from typing import Any
 
 from fastcrc import crc32
 
+from redbroker.base.errors import KafkaError
 from redbroker.broker.api import load
-from redbroker.errors import KafkaError
 from redbroker.wire.compression import CODECS, compress, decompress
 from redbroker.wire.frame import read_request_header
 from redbroker.wire.records import HEADER_BYTES, Record, build_batch, iter_records

@@ -13,7 +13,7 @@ import aiokafka.codec as aio
 import cramjam
 import pytest
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.wire import codecs
 from redbroker.wire.compression import CODECS, GZIP, LZ4, NONE, SNAPPY, ZSTD, compress, decompress
 from tests.support.errors import raises_code

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.types import TopicPartition
+from redbroker.base.types import TopicPartition
 from redbroker.wire.consumer_protocol import (
     SUBSCRIPTION,
     Subscription,

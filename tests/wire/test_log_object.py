@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.wire.log_object import BLOCK_BYTES, HEAD_BYTES, AbortedRange, ObjectWriter, check_blocks, read_head
 from redbroker.wire.records import Record, build_batch, read_headers
 

@@ -18,8 +18,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.types import ConsumerRecord
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire import record_set
 from redbroker.wire.record_set import (
     Record,

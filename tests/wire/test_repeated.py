@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from redbroker.base.errors import KafkaError
 from redbroker.broker.api import produce
-from redbroker.engine.cluster.producer_ids import TRANSACTIONAL_FROM
-from redbroker.engine.cluster.topic import Topic
-from redbroker.errors import KafkaError
+from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
+from redbroker.engine.metadata.topic import Topic
 from redbroker.wire.records import Record, build_batch, crc32c
 from redbroker.wire.repeated import compiled, place_in_python
 from redbroker.wire.schema import NULL_UUID

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from fastcrc import crc32
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.wire import validation
 from redbroker.wire.compression import CODECS
 from redbroker.wire.record_set import is_compiled

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from redbroker.base.errors import KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.engine.groups.errors import check_group_id
-from redbroker.errors import KafkaError
 from redbroker.machines.transaction import ProducerEpoch
 
 API = api(

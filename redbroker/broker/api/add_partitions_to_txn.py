@@ -12,13 +12,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.broker.requests.transaction_errors import transaction_error
-from redbroker.engine.cluster.topic import Topic
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.transaction import ONGOING, ProducerEpoch
 
 API = api(

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.security.quotas import Changes, check_quota, entity_of, in_kafka_order, pack_quotas
 
 API = api(

@@ -15,11 +15,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from redbroker.base.errors import KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.config_resources import ALTER_RIGHTS, Changes, Current, alter, altered, required_value
-from redbroker.errors import KafkaError
-from redbroker.kafka_configs.tables import OWN_DYNAMIC
+from redbroker.settings.kafka_configs.tables import OWN_DYNAMIC
 
 API = api(
     key=33,

@@ -12,12 +12,12 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import in_turns, refresh_topics
 from redbroker.broker.requests.config_resources import log_dir
-from redbroker.errors import ErrorCode, KafkaError
 
 API = api(
     key=34,

@@ -17,11 +17,11 @@ import functools
 import re
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.api_index import INDEX
 from redbroker.broker.request_context import RequestContext
-from redbroker.engine.cluster.features import FEATURES, Levels
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.features import FEATURES, Levels
 
 API = api(
     key=18,

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
@@ -24,7 +25,6 @@ from redbroker.broker.requests.admin import (
     repeated,
     short_message,
 )
-from redbroker.errors import ErrorCode, KafkaError
 
 API = api(
     key=37,

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
@@ -29,8 +30,7 @@ from redbroker.broker.requests.admin import (
     short_message,
 )
 from redbroker.broker.requests.config_resources import topic_configs
-from redbroker.engine.cluster.topic import Topic
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.topic import Topic
 
 API = api(
     key=19,

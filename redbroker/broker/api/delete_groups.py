@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from redbroker.base.errors import KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.groups import rejected_groups
 from redbroker.engine.groups.errors import coordinator_error
-from redbroker.errors import KafkaError
 
 API = api(
     key=42,

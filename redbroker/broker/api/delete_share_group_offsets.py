@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.topic_lookup import find_topics
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.topic import Topic
 
 API = api(
     key=92,

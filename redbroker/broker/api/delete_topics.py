@@ -12,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import existing_topic, for_each, refresh_topics, repeated, short_message
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.schema import NULL_UUID
 
 API = api(

@@ -11,10 +11,10 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.security.acls import AclFilter, AclRules, Operation, PatternType, Permission, ResourceType
 
 API = api(

@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.config_resources import invalid
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.security.quotas import KINDS, in_kafka_order, names_of, unpack_quotas
 
 API = api(

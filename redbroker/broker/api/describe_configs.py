@@ -15,12 +15,12 @@ from typing import Any
 
 from anyio.lowlevel import checkpoint
 
+from redbroker.base.errors import KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics, short_message
 from redbroker.broker.requests.config_resources import DESCRIBE_RIGHTS, describe, require_config_right
-from redbroker.errors import KafkaError
-from redbroker.kafka_configs.types import ConfigType, Described
+from redbroker.settings.kafka_configs.types import ConfigType, Described
 
 API = api(
     key=32,

@@ -15,14 +15,14 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import portions
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import CHUNK, refresh_topics
 from redbroker.broker.requests.config_resources import log_dir
-from redbroker.engine.cluster.topic import Topic
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import portions
+from redbroker.engine.metadata.topic import Topic
 
 API = api(
     key=35,

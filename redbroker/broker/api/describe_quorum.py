@@ -19,12 +19,12 @@ from __future__ import annotations
 from time import time
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.engine.storage import read_address
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.quorum.report import QuorumReport
 
 API = api(

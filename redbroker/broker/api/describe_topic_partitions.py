@@ -15,12 +15,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import ResourceType, Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import INTERNAL_TOPICS, in_turns, refresh_topics
-from redbroker.engine.cluster.topic import Topic, check_name
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.topic import Topic, check_name
 
 API = api(
     key=75,

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.errors import ErrorCode
 from redbroker.security.scram import Mechanism, ScramCredential
 from redbroker.security.users import users_of
 

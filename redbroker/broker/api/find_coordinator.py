@@ -14,11 +14,11 @@ from base64 import urlsafe_b64decode
 from typing import Any
 from uuid import UUID
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import in_turns
-from redbroker.errors import ErrorCode, KafkaError
 
 API = api(
     key=10,

@@ -15,6 +15,7 @@ from __future__ import annotations
 import enum
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.config_resources import (
@@ -26,8 +27,7 @@ from redbroker.broker.requests.config_resources import (
     invalid,
     required_value,
 )
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.kafka_configs.types import ConfigType
+from redbroker.settings.kafka_configs.types import ConfigType
 
 API = api(
     key=44,

@@ -20,12 +20,12 @@ import asyncio
 from typing import Any
 from uuid import uuid4
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.groups import delayed, remove_member
 from redbroker.engine.groups.errors import coordinator_error
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.classic_group import JoinGroup, JoinGroupResponse
 
 API = api(

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.offset_ranges import LEASE_MS, load_resent, save_resent, take_resending
-from redbroker.errors import ErrorCode, KafkaError, raised
+from redbroker.engine.metadata.topic import Topic
 
 API = api(
     key=21_059,

@@ -17,15 +17,15 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.commits import response_with, store_offsets
-from redbroker.engine.cluster.changes import places
+from redbroker.engine.audit.changes import places
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.groups.offsets import Commit
-from redbroker.errors import KafkaError
-from redbroker.types import TopicPartition
 
 API = api(
     key=8,

@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
@@ -23,8 +25,6 @@ from redbroker.broker.requests.admin import for_each
 from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Committed
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
 
 API = api(
     key=9,

@@ -13,7 +13,7 @@
 * From v12 on, a transactional batch adds its partition to the transaction (KIP-890). Before, the partition must have
   been added with AddPartitionsToTxn; otherwise the error is INVALID_TXN_STATE, in v11 TRANSACTION_ABORTABLE.
 * If a Redis master is nearly full, the response contains a throttle time (KIP-219). If it is fuller, batches are
-  rejected with KAFKA_STORAGE_ERROR, and clients retry (`engine/cluster/pressure.py`).
+  rejected with KAFKA_STORAGE_ERROR, and clients retry (`engine/health/pressure.py`).
 * v0-2 are advertised but not implemented. Without them, librdkafka would not compress (KAFKA-18659).
 * v5 adds the log start offset, v8 errors of records and a message, v9 is flexible, v13 replaces topic names by ids. v10
   adds the new leader (KIP-951). It is never set, because errors come from Redis, and other workers have them too.
@@ -26,16 +26,16 @@ from concurrent.futures import ThreadPoolExecutor
 from time import time
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError, without_servers
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.topic_lookup import UNKNOWN, find_topics, known_topic, outdated
 from redbroker.broker.requests.transactional_appends import append_again, enter_transaction
 from redbroker.broker.session import CloseConnection
-from redbroker.engine.cluster.producer_ids import TRANSACTIONAL_FROM
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append
-from redbroker.errors import ErrorCode, KafkaError, without_servers
+from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
+from redbroker.engine.metadata.topic import Topic
 from redbroker.wire.records import (
     has_null_keys,
     iter_records,

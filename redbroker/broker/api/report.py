@@ -12,11 +12,11 @@ from typing import Any
 
 import orjson
 
+from redbroker.base.errors import ErrorCode, KafkaError, without_servers
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics
-from redbroker.errors import ErrorCode, KafkaError, without_servers
 from redbroker.reports import Question
 from redbroker.reports.index import REPORTS
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.errors import ErrorCode, KafkaError
 
 API = api(
     key=36,

@@ -23,6 +23,7 @@ from collections.abc import Mapping
 from time import monotonic
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import Draining, RequestContext
@@ -30,9 +31,8 @@ from redbroker.broker.requests.admin import refresh_topics, short_message
 from redbroker.broker.requests.share_acknowledgements import acknowledge, check_member
 from redbroker.broker.requests.topic_lookup import find_topics, outdated, with_partition
 from redbroker.broker.state.share_sessions import BEGIN, END, Partition, ShareSession
-from redbroker.engine.cluster.topic import Topic
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.reader import Delivery
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.security.quotas import CONSUMER_BYTES
 from redbroker.wire.records import count_records, with_offset
 

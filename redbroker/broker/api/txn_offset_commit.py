@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
@@ -21,7 +22,6 @@ from redbroker.broker.requests.commits import response_with, store_offsets
 from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.groups.offsets import Commit
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import ProducerEpoch
 
 API = api(

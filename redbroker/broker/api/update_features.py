@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.engine.cluster.features import FEATURES, common_levels
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.features import FEATURES, common_levels
 
 API = api(
     key=57,

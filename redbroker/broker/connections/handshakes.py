@@ -16,9 +16,9 @@ from collections.abc import Callable
 from time import perf_counter
 from typing import TYPE_CHECKING, Protocol
 
+from redbroker.base.folded_log import FoldedLog
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.session import Session
-from redbroker.folded_log import FoldedLog
 from redbroker.security.addresses import machine_of
 from redbroker.security.holders import Holders
 

@@ -24,14 +24,14 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Protocol
 
-from redbroker.folded_log import FoldedLog
+from redbroker.base.folded_log import FoldedLog
 from redbroker.security.addresses import machine_of, normal_address
 from redbroker.security.holders import Holders
 
 if TYPE_CHECKING:
     from redbroker.broker.session import Session
-    from redbroker.config import Settings
     from redbroker.metrics import Metrics
+    from redbroker.settings.config import Settings
 
 __all__ = ["Client", "Places"]
 

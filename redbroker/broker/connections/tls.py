@@ -17,15 +17,15 @@ from typing import TYPE_CHECKING
 
 import anyio
 
-from redbroker.config import SettingsError
-from redbroker.files import FileChanges
-from redbroker.pem import check_key, read_certificates
+from redbroker.base.files import FileChanges
+from redbroker.settings.config import SettingsError
+from redbroker.settings.pem import check_key, read_certificates
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
 
     from redbroker.broker.listeners import Listener
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 __all__ = ["Certificates"]
 

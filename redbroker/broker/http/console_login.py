@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
     from redbroker.broker.http.login import HttpLogin
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.security import Security
+    from redbroker.engine.metadata.security import Security
+    from redbroker.settings.config import Settings
 
 __all__ = ["ConsoleLogin"]
 

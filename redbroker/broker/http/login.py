@@ -27,22 +27,22 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 import bcrypt
 from starlette.responses import PlainTextResponse
 
+from redbroker.base.files import FileChanges
+from redbroker.base.text_files import as_utf8
 from redbroker.broker.audit import Event
 from redbroker.broker.listeners import advertised_hosts
 from redbroker.broker.logins.passwords import FAILURE_S, PasswordChecks
 from redbroker.broker.session import Session
-from redbroker.config import SettingsError
-from redbroker.files import FileChanges
-from redbroker.secret_files import shown
 from redbroker.security.addresses import foreign_host, is_loopback
 from redbroker.security.principals import NoPrincipalError, subject
-from redbroker.text_files import as_utf8
+from redbroker.settings.config import SettingsError
+from redbroker.settings.secret_files import shown
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
     from redbroker.broker.audit import Audit
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 __all__ = ["PROBES", "HttpLogin"]
 

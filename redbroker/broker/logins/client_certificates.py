@@ -9,7 +9,7 @@ from redbroker.broker.session import CloseConnection, Session
 from redbroker.security.principals import NoPrincipalError, PrincipalRules, subject
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 __all__ = ["ClientCertificates"]
 

@@ -18,20 +18,20 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.logins.passwords import FAILURE_S
 from redbroker.broker.logins.sasl import Exchange, LoginFailed, SaslMechanism
 from redbroker.broker.logins.sasl.plain import Plain
 from redbroker.broker.logins.sasl.scram import Scram
 from redbroker.broker.session import CloseConnection, Session
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.security.scram import Mechanism
 from redbroker.wire.frame import Buffer, peek
 
 if TYPE_CHECKING:
     from redbroker.broker.listeners import Listener
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.security import Security
+    from redbroker.engine.metadata.security import Security
+    from redbroker.settings.config import Settings
 
 __all__ = ["Login", "Logins"]
 

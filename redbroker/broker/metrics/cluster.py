@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import KafkaError
 from redbroker.engine.groups.offsets import NO_COMMIT
-from redbroker.errors import KafkaError
 from redbroker.metrics import Text, labelled
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.status import PartitionStatus
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.groups.lag import Backlog, GroupLag
+    from redbroker.engine.health.status import PartitionStatus
     from redbroker.engine.janitor.stats import JanitorStats
+    from redbroker.engine.metadata.topic import Topic
 
 STATES = ("waiting", "running", "retrying", "delayed")
 """The fields of `Backlog` with records."""

@@ -19,6 +19,8 @@ from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition, portions
 from redbroker.broker.metrics.cluster import write_groups, write_janitor, write_partitions, write_transactions
 from redbroker.broker.metrics.quorum import write_kafka_health, write_quorum
 from redbroker.broker.metrics.redis import replica_offsets, write_masters
@@ -28,16 +30,14 @@ from redbroker.engine.log.log import values
 from redbroker.engine.slots import key_slot
 from redbroker.engine.storage_url import free_disk_bytes
 from redbroker.engine.tier.status import tier_status
-from redbroker.errors import KafkaError
 from redbroker.machines.transaction import Transaction
 from redbroker.metrics import Text, labelled
-from redbroker.types import TopicPartition, portions
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import Broker
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.status import MasterStatus
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.health.status import MasterStatus
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.machines.quorum.report import QuorumReport
 
 __all__ = ["Exporter"]

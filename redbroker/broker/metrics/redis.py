@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from redbroker.metrics import Text, labelled
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.status import MasterStatus
+    from redbroker.engine.health.status import MasterStatus
 
 GAUGES = {
     "used_memory": ("memory_used_bytes", "Used memory."),

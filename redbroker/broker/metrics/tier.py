@@ -10,10 +10,10 @@ from redbroker.engine.tier.status import TierStatus, overdue
 from redbroker.metrics import Text, labelled
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.base.errors import KafkaError
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.tier.tier import WorkerTier
-    from redbroker.errors import KafkaError
+    from redbroker.settings.config import Settings
 
 COUNTERS = {
     "copied_objects": "Objects written to the bucket.",

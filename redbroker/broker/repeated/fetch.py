@@ -15,6 +15,7 @@ from struct import Struct
 from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.fetch import API as FETCH
 from redbroker.broker.api.fetch import (
     IDS_SINCE,
@@ -28,14 +29,13 @@ from redbroker.broker.api.fetch import (
 from redbroker.broker.dispatch import Request, encode
 from redbroker.broker.state.fetch_sessions import NONE, WantedPartition
 from redbroker.engine.log.log import Read, ReadResult
-from redbroker.errors import ErrorCode
 from redbroker.wire.primitives import to_uvarint
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import Broker
     from redbroker.broker.session import Session
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.following import Follower
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = ["FETCH", "follow"]
 

@@ -20,6 +20,7 @@ from struct import Struct
 from time import perf_counter, time
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api.produce import API as PRODUCE
 from redbroker.broker.api.produce import (
     WRITE_TOPIC,
@@ -32,9 +33,8 @@ from redbroker.broker.api.produce import (
 )  # fmt: skip
 from redbroker.broker.dispatch import Request, encode
 from redbroker.broker.requests.topic_lookup import outdated
-from redbroker.engine.cluster.producer_ids import TRANSACTIONAL_FROM
 from redbroker.engine.log.appends import PendingBatches
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
 from redbroker.wire.frame import PEEK
 from redbroker.wire.record_set import INT64_MAX
 from redbroker.wire.records import Buffer, crc32c, read_header
@@ -43,8 +43,8 @@ from redbroker.wire.repeated import compiled
 if TYPE_CHECKING:
     from redbroker.broker.request_context import Broker
     from redbroker.broker.session import Session
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.appends import Appended
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = ["PRODUCE", "RepeatedProduce", "repeated_produce"]
 

@@ -15,10 +15,10 @@ from typing import TypeVar
 import anyio
 import anyio.lowlevel
 
+from redbroker.base.errors import ErrorCode, KafkaError, without_servers
 from redbroker.broker.request_context import RequestContext
-from redbroker.engine.cluster.topic import Topic, check_name
-from redbroker.engine.cluster.workers import Workers
-from redbroker.errors import ErrorCode, KafkaError, without_servers
+from redbroker.engine.metadata.topic import Topic, check_name
+from redbroker.engine.metadata.workers import Workers
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")

@@ -21,15 +21,16 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import existing_topic, in_turns, refresh_topics, repeated, short_message
-from redbroker.config import Settings
-from redbroker.engine.cluster.rendezvous import Worker
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
-from redbroker.kafka_configs.types import Config, ConfigSource, Described, Source
-from redbroker.kafka_configs.values import (
+from redbroker.engine.metadata.rendezvous import Worker
+from redbroker.machines.classic_group import INITIAL_DELAY_MS
+from redbroker.settings.config import Settings
+from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
+from redbroker.settings.kafka_configs.types import Config, ConfigSource, Described, Source
+from redbroker.settings.kafka_configs.values import (
     HIDDEN,
     describe_broker,
     describe_group,
@@ -37,7 +38,6 @@ from redbroker.kafka_configs.values import (
     static_configs,
     topic_default,
 )
-from redbroker.machines.classic_group import INITIAL_DELAY_MS
 from redbroker.wire.schema import Struct
 
 DESCRIBE_RIGHTS = (Right.DESCRIBE_CONFIGS_TOPIC, Right.DESCRIBE_CONFIGS_GROUP, Right.DESCRIBE_CONFIGS_CLUSTER)

@@ -8,11 +8,11 @@ from typing import Any, TypeVar
 
 import anyio
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import Draining, RequestContext
 from redbroker.broker.requests.admin import in_turns
 from redbroker.engine.groups.errors import check_group_id
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.classic_group import Leave, LeaveGroup
 from redbroker.machines.reconciliation import LEAVE_STATIC
 

@@ -7,14 +7,14 @@ from typing import Any
 
 import orjson
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.groups import invalid_ids
-from redbroker.config import Settings
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.reconciliation import partitions_to_json
 from redbroker.machines.streams.assignor import Task, Tasks
 from redbroker.machines.streams.heartbeat import StreamsHeartbeat
 from redbroker.machines.streams.topology import Copartition, InternalTopic, Subtopology, Topology
+from redbroker.settings.config import Settings
 from redbroker.wire.schema import Struct
 
 TOPOLOGY_BYTES_MAX = 1 << 20

@@ -10,13 +10,13 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
     from redbroker.broker.authorizer import Right
     from redbroker.broker.request_context import RequestContext
-    from redbroker.engine.cluster.topic import Topic
-    from redbroker.engine.cluster.topics import Topics
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.metadata.topics import Topics
 
 __all__ = ["UNKNOWN", "find_topics", "known_topic", "outdated", "with_partition"]
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.errors import coordinator_error
-from redbroker.errors import ErrorCode, KafkaError
 
 __all__ = ["FENCED_SINCE", "transaction_error"]
 

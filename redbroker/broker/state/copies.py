@@ -22,7 +22,7 @@ from redbroker.engine.storage import Address, read_address
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.machines.quorum.state import QuorumState, Shard
 
 COPY_IDS = 20_001

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from uuid import UUID
 
-from redbroker.errors import ErrorCode
+from redbroker.base.errors import ErrorCode
 
 __all__ = ["FetchContext", "FetchSessions", "WantedPartition"]
 

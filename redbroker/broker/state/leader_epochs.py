@@ -19,12 +19,12 @@ from time import monotonic
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import portions
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import portions
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = ["UNKNOWN", "LeaderEpochs", "check_leader_epoch"]
 

@@ -20,13 +20,13 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from redbroker.background import Tasks
-from redbroker.engine.cluster.creators import CREATOR, limit_for
+from redbroker.base.background import Tasks
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import portions
+from redbroker.engine.metadata.creators import CREATOR, limit_for
 from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.shares import AT_ONCE
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.share_group import ShareGroup
-from redbroker.types import portions
 
 if TYPE_CHECKING:
     from redbroker.broker.state.connection_state import ConnectionState

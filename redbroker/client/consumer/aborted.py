@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.wire.records import read_header, without_records
 
 if TYPE_CHECKING:

@@ -13,14 +13,14 @@ from collections.abc import Awaitable, Callable, Collection, Sequence, Set
 from typing import TYPE_CHECKING
 from uuid import UUID
 
+from redbroker.base.timeouts import timeout
+from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.config import ConsumerConfig, RebalanceListener
 from redbroker.client.consumer.partition_state import PartitionState, not_assigned
-from redbroker.timeouts import timeout
-from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.fetch_buffer import FetchBuffer
-    from redbroker.engine.cluster.topics import Topics
+    from redbroker.engine.metadata.topics import Topics
 
 __all__ = ["Assignment"]
 

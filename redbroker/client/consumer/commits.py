@@ -14,20 +14,20 @@ import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.background import Tasks
+from redbroker.base.background import Tasks
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import timeout
+from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.partition_state import UNKNOWN, PartitionState, not_assigned
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import NO_COMMIT, Commit, Committed
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.timeouts import timeout
-from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.config import ConsumerConfig
     from redbroker.client.consumer.fetch_buffer import FetchBuffer
     from redbroker.client.consumer.membership import Membership
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = ["IN_TRANSACTION", "Commits", "Offsets"]
 

@@ -9,10 +9,10 @@ from typing import Any, ClassVar, Literal
 from pydantic import Field, TypeAdapter, ValidationError, field_validator
 from pydantic_core import PydanticCustomError
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.client.config import ClientConfig
-from redbroker.engine.cluster.topic import check_name
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
+from redbroker.engine.metadata.topic import check_name
 
 __all__ = ["ConsumerConfig", "RebalanceListener", "checked_topics"]
 

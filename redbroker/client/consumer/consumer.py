@@ -20,7 +20,10 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 import anyio
 
-from redbroker.background import stop
+from redbroker.base.background import stop
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import timeout
+from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.consumer import log_offsets
 from redbroker.client.consumer.assignment import Assignment
@@ -36,9 +39,6 @@ from redbroker.client.consumer.transactions import MemberTransactions
 from redbroker.client.consumer.work import WorkLoop, WorkSource
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 from redbroker.engine import Engine
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.timeouts import timeout
-from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:
     from redbroker.client.keywords import ConsumerSettings

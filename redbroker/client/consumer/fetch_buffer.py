@@ -16,10 +16,10 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition, record_name
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.types import ConsumerRecord
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition, record_name
 from redbroker.wire.record_set import decode_records
 from redbroker.wire.records import ITEM_BYTES, read_header, read_payload
 

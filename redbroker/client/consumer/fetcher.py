@@ -18,6 +18,8 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.client.consumer.partition_state import (
     DEFAULT,
@@ -30,8 +32,6 @@ from redbroker.client.consumer.partition_state import (
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.engine.groups.offsets import UNSTABLE
 from redbroker.engine.log.log import Bounds, Read, ReadResult
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.config import ConsumerConfig

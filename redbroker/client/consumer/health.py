@@ -6,8 +6,8 @@ import time
 from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.errors import KafkaError
-from redbroker.types import TopicPartition
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.fetch_buffer import FetchBuffer

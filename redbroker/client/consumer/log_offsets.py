@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, TypeVar
 
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.log import Bounds
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = ["bounds", "offsets_for_times"]
 

@@ -20,14 +20,14 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING
 from uuid import UUID, uuid4
 
-from redbroker.background import stop
+from redbroker.base.background import stop
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.wakeup import Wakeup
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import HeartbeatResponse
 from redbroker.machines.assignors import NONE, Partitions
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.reconciliation import LEAVE, LEAVE_STATIC
-from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.config import ConsumerConfig

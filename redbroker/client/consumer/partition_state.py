@@ -14,13 +14,13 @@ from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 
 if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.log import Bounds, ReadResult, StoredBatch
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = [
     "DEFAULT", "EARLIEST", "LATEST", "UNKNOWN", "LogTruncatedError", "PartitionState", "end_of", "not_assigned",

@@ -15,13 +15,13 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.client.errors import Aborted, BufferFullError
 from redbroker.client.producer.transactions import EncodedRecord, GroupOffsets, TransactionalSession
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.transactions.members import transactional_id_of
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.commits import Commits

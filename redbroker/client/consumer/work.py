@@ -18,12 +18,12 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from redbroker.background import shielded
+from redbroker.base.background import shielded
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.transactions import LOST, MemberTransactions
 from redbroker.client.producer.transactions import Encode, EncodedRecord
 from redbroker.client.types import ConsumerRecord, Headers, OffsetAndMetadata
-from redbroker.errors import KafkaError
-from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.commits import Commits

@@ -11,15 +11,15 @@ import time
 from array import array
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import KafkaError
 from redbroker.client.producer.delivery import BatchResult, Delivery
 from redbroker.client.types import EncodedHeaders
 from redbroker.engine.log.compression import AutoCompression, compressed_batch
-from redbroker.errors import KafkaError
 from redbroker.wire.record_set import join_columns
 from redbroker.wire.records import TRANSACTIONAL, with_append_time
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = ["Batch"]
 

@@ -17,9 +17,9 @@ from contextvars import Context, copy_context
 from itertools import count, repeat
 from typing import Any
 
+from redbroker.base.errors import KafkaError
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.types import EncodedHeaders, Sent
-from redbroker.errors import KafkaError
 
 __all__ = ["WHOLE_BATCH", "BatchResult", "Delivery"]
 

@@ -30,8 +30,9 @@ from collections import Counter, deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from redbroker.background import Tasks
-from redbroker.backoff import Backoff
+from redbroker.base.background import Tasks
+from redbroker.base.backoff import Backoff
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.clock import Clock
 from redbroker.client.producer.batch import Batch
 from redbroker.client.producer.buffer_pool import BufferPool
@@ -40,12 +41,11 @@ from redbroker.client.producer.delivery import BatchResult, Delivery
 from redbroker.client.types import EncodedHeaders
 from redbroker.engine.log.compression import AutoCompression
 from redbroker.engine.log.log import Append, Appended
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import HEADER_BYTES
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = ["PartitionQueue", "ProducerState"]
 

@@ -17,6 +17,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Unpack
 from uuid import uuid4
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import timeout
+from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.errors import BufferFullError, DeliveryError, ProducerRecord
 from redbroker.client.producer.buffer_pool import BufferPool
@@ -28,9 +31,6 @@ from redbroker.client.producer.transactions import EncodedRecord, Transaction, T
 from redbroker.client.producer.validation import RECORD_BYTES, encode_record, headers_nbytes
 from redbroker.client.tracing import OpenTelemetry, context_headers, merge_headers, opentelemetry
 from redbroker.client.types import EncodedHeaders, Headers, Sent
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.timeouts import timeout
-from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:
     from redbroker.client.keywords import ProducerSettings
@@ -43,8 +43,9 @@ CLOSE_MARGIN_S = 5.0
 class Producer:
     """Sends records. One producer per process is the fastest, because records sent together share batches.
 
-    `storage` is a URL as in `redbroker.config.Settings.storage_url`, or a `Connection` to share. Settings are those of
-    `ProducerConfig` and of the storage, as keywords or as a mapping with Kafka's names. Use it in one event loop.
+    `storage` is a URL as in `redbroker.settings.config.Settings.storage_url`, or a `Connection` to share. Settings are
+    those of `ProducerConfig` and of the storage, as keywords or as a mapping with Kafka's names. Use it in one event
+    loop.
 
         async with Producer("redis://localhost:6379", {"compression.type": "zstd"}, linger_ms=5) as producer:
             await producer.send("orders", b"1 x tea", key=b"table-4")

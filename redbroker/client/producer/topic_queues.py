@@ -9,20 +9,20 @@ import asyncio
 from time import time_ns
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.background import Tasks
-from redbroker.backoff import Backoff
+from redbroker.base.background import Tasks
+from redbroker.base.backoff import Backoff
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.delivery import WHOLE_BATCH, BatchResult, Delivery
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
 from redbroker.client.producer.partitioning import STICK_BYTES, next_sticky, partition_of_key
 from redbroker.client.producer.validation import check_record, is_timestamp
 from redbroker.client.types import EncodedHeaders
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.timeouts import timeout
 from redbroker.wire.records import HEADER_BYTES
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = ["KnownTopics", "TopicQueues"]
 

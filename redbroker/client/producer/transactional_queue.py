@@ -14,16 +14,16 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from redbroker.background import Tasks, shielded
+from redbroker.base.background import Tasks, shielded
+from redbroker.base.errors import KafkaError
 from redbroker.client.producer.batch import Batch
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
 from redbroker.engine.log.log import Append, Appended
 from redbroker.engine.transactions.writes import OUTDATED, words
-from redbroker.errors import KafkaError
 from redbroker.machines.transaction import ProducerEpoch
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = ["TransactionState", "TransactionalQueue"]
 

@@ -18,14 +18,14 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
-from redbroker.backoff import Backoff
+from redbroker.base.backoff import Backoff
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.client.errors import Aborted, Fenced, ProducerRecord
 from redbroker.client.producer.topic_queues import KnownTopics
 from redbroker.client.producer.transactional_queue import TransactionState
 from redbroker.client.producer.validation import check_record
 from redbroker.client.types import EncodedHeaders, Headers
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.timeouts import timeout
 
 if TYPE_CHECKING:
     from redbroker.client.producer.delivery import Delivery

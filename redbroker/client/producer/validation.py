@@ -8,15 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeGuard
 
+from redbroker.base.errors import ErrorCode
 from redbroker.client.errors import DeliveryError, ProducerRecord, SerializationError
 from redbroker.client.types import EncodedHeaders
-from redbroker.errors import ErrorCode
 from redbroker.wire.record_set import join_records
 from redbroker.wire.records import HEADER_BYTES, Record
 from redbroker.wire.validation import too_large
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = ["RECORD_BYTES", "check_record", "encode_record", "headers_nbytes", "is_timestamp"]
 

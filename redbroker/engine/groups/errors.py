@@ -8,7 +8,7 @@ the same way.
 
 from __future__ import annotations
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 
 GROUP_ID_BYTES_MAX = 32_767
 """The longest string in Kafka's protocol. Flexible versions could contain a longer one."""

@@ -18,8 +18,8 @@ from redbroker.engine.keys import GroupKeys
 from redbroker.machines.group import Delayed, Expire, Group, Session
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.machines.group import GroupContext
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
-from redbroker.engine.cluster.creators import Creators
-from redbroker.engine.cluster.list_copy import ListCopy
 from redbroker.engine.keys import MetaKeys
+from redbroker.engine.metadata.creators import Creators
+from redbroker.engine.metadata.list_copy import ListCopy
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
 from redbroker.machines.classic_group import ClassicGroup
 from redbroker.machines.group import Group
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.storage import Storage
+    from redbroker.settings.config import Settings
 
 
 class ListedGroup(NamedTuple):

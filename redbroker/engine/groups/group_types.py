@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import orjson
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.machines import classic_group, consumer_group, later_group, migration, share_group
 from redbroker.machines.classic_group import ClassicGroup, Heartbeat, JoinGroup, LeaveGroup, Member, SyncGroup
 from redbroker.machines.consumer_group import ConsumerGroup
@@ -21,13 +22,12 @@ from redbroker.machines.group import CONSUMER_PROTOCOL, Group, LaterValue, Refre
 from redbroker.machines.later_group import LaterGroup
 from redbroker.machines.reconciliation import member_to_json
 from redbroker.machines.share_group import ShareGroup
-from redbroker.types import TopicPartition
 from redbroker.wire.consumer_protocol import read_assignment, read_topics
 from redbroker.wire.schema import MalformedMessage
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.machines.group import GroupContext
+    from redbroker.settings.config import Settings
 
 
 PackedMembers = dict[str, tuple[Any, orjson.Fragment]]

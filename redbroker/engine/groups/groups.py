@@ -24,7 +24,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import orjson
 
-from redbroker.background import Tasks
+from redbroker.base.background import Tasks
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.errors import STORAGE_ERRORS, check_group_id
 from redbroker.engine.groups.event_batch import CachedGroup, EventBatch, PendingEvent
 from redbroker.engine.groups.group_list import GroupList, ListedGroup, summary
@@ -33,7 +34,6 @@ from redbroker.engine.groups.pauses import Pauses
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import values
 from redbroker.engine.scripts import script
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import AssignedGroup, HeartbeatResponse
 from redbroker.machines.classic_group import ClassicGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
@@ -44,13 +44,13 @@ from redbroker.machines.subscriptions import Visible
 from redbroker.wire.consumer_protocol import read_assignment, read_subscription, write_assignment
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.announcements import Announcements
-    from redbroker.engine.cluster.durability import Durability
-    from redbroker.engine.cluster.topics import Topics
+    from redbroker.engine.metadata.durability import Durability
+    from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.shares.shares import Shares
     from redbroker.engine.storage import Storage
     from redbroker.machines.streams.heartbeat import StreamsHeartbeat, StreamsResponse
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

@@ -18,22 +18,22 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.engine.cluster.status import AT_ONCE
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition, portions
 from redbroker.engine.groups.group_types import owners_of
 from redbroker.engine.groups.offsets import NO_COMMIT, Committed, partition_of
+from redbroker.engine.health.status import AT_ONCE
 from redbroker.engine.log.log import Bounds, values
-from redbroker.errors import KafkaError
 from redbroker.machines.group import Group
 from redbroker.machines.share_group import ShareGroup
-from redbroker.types import TopicPartition, portions
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.status import ClusterStatus, Counted
-    from redbroker.engine.cluster.topic import Topic
-    from redbroker.engine.cluster.topics import Topics
     from redbroker.engine.groups.groups import Groups
     from redbroker.engine.groups.offsets import Offsets
+    from redbroker.engine.health.status import ClusterStatus, Counted
     from redbroker.engine.log.log import Log
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.shares.shares import SharePartition, Shares, ShareState
 
 

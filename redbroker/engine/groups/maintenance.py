@@ -23,25 +23,25 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
-from redbroker.background import Tasks
-from redbroker.engine.cluster.workers import KEYS_AT_ONCE
+from redbroker.base.background import Tasks
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import portions
 from redbroker.engine.groups.group_list import summary
 from redbroker.engine.groups.group_types import GROUP_TYPES, is_subscribed
 from redbroker.engine.groups.offsets import NO_COMMIT, partition_of
 from redbroker.engine.groups.pauses import LONG_S
 from redbroker.engine.keys import GroupKeys
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.workers import KEYS_AT_ONCE
 from redbroker.machines import later_group
 from redbroker.machines.classic_group import EMPTY
 from redbroker.machines.group import READING_PROTOCOLS, Expire, Tick
-from redbroker.types import portions
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.rendezvous import Worker
-    from redbroker.engine.cluster.workers import Workers
     from redbroker.engine.groups.groups import Groups
     from redbroker.engine.groups.offsets import Offsets
+    from redbroker.engine.metadata.rendezvous import Worker
+    from redbroker.engine.metadata.workers import Workers
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

@@ -13,17 +13,17 @@ from uuid import UUID
 
 import orjson
 
+from redbroker.base.errors import ErrorCode, KafkaError, known_later
+from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.groups.group_types import is_subscribed
 from redbroker.engine.keys import GroupKeys
-from redbroker.errors import ErrorCode, KafkaError, known_later
 from redbroker.machines.group import READING_PROTOCOLS
-from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.topics import Topics
     from redbroker.engine.groups.groups import Groups
+    from redbroker.engine.metadata.topics import Topics
+    from redbroker.settings.config import Settings
 
 DELETE_ATTEMPTS = 10
 MIRRORED = b',"mirrored"]'

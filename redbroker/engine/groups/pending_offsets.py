@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 from redbroker.engine.keys import GroupKeys, TransactionKeys
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.base.errors import KafkaError
     from redbroker.engine.groups.groups import Groups
     from redbroker.engine.groups.offsets import Commit, Offsets
-    from redbroker.errors import KafkaError
+    from redbroker.settings.config import Settings
 
 
 class PendingOffsets:

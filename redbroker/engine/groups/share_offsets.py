@@ -8,17 +8,17 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import portions
 from redbroker.engine.groups.group_types import wrong_type
 from redbroker.engine.log.log import values
 from redbroker.engine.shares.shares import AT_ONCE
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.share_group import ChangeOffsets, ShareGroup
-from redbroker.types import portions
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
-    from redbroker.engine.cluster.topics import Topics
     from redbroker.engine.groups.groups import Groups
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.shares.shares import Shares
 
 

@@ -36,20 +36,20 @@ from collections.abc import AsyncIterator
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.base.errors import KafkaError
 from redbroker.engine.janitor.aborted import AbortedTransactions
 from redbroker.engine.log.partitions import stored
 from redbroker.engine.scripts import script
-from redbroker.errors import KafkaError
 from redbroker.wire.compression import NONE, decompress
 from redbroker.wire.records import HEADER_BYTES, RECORDS_BYTES_MAX, BatchHeader, read_header
 from redbroker.wire.slices import Slice, keep_slices, slices
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.janitor.stats import JanitorStats
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.log.partitions import Partitions
     from redbroker.engine.storage import Storage
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

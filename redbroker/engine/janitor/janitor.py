@@ -19,21 +19,21 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.base.errors import KafkaError
 from redbroker.engine.janitor.compaction import Compaction, parse_horizons
 from redbroker.engine.janitor.retention import SHORT_INTERVAL_S, SPEEDUP, Retention
 from redbroker.engine.janitor.stats import JanitorStats
 from redbroker.engine.scripts import script
-from redbroker.errors import KafkaError
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.pressure import Pressure
-    from redbroker.engine.cluster.topic import Topic
-    from redbroker.engine.cluster.topics import Topics
-    from redbroker.engine.cluster.workers import Workers
+    from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.log.partitions import Partitions
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.metadata.topics import Topics
+    from redbroker.engine.metadata.workers import Workers
     from redbroker.engine.storage import Storage
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 BACKOFF_MS_MIN = 20

@@ -14,18 +14,18 @@ from collections import deque
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.partitions import STEP_BYTES, STEP_ENTRIES
 from redbroker.engine.scripts import script
-from redbroker.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.pressure import Pressure
-    from redbroker.engine.cluster.topics import Topics
+    from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.janitor.stats import JanitorStats
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.log.partitions import Partitions
+    from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.storage import Address, Storage
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

@@ -22,18 +22,18 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.background import stop
+from redbroker.base.background import stop
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.keys import TransactionKeys
 from redbroker.engine.log.partition import NO_WATERMARK, Partition
 from redbroker.engine.log.recent import Recent, RecentRecords
 from redbroker.engine.scripts import script
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import PRODUCER_AT, Buffer, read_header
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.log.watermark import Watermark
     from redbroker.engine.storage import Argument, PendingReply, Storage
+    from redbroker.settings.config import Settings
 
 REPLY_HEAD = 5
 """The fields in a reply of append.lua before the results."""

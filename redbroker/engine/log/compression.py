@@ -14,7 +14,7 @@ from redbroker.wire.compression import NAMES
 from redbroker.wire.records import batch_of_payload
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
 
 __all__ = ["AutoCompression", "compressed_batch"]
 

@@ -18,8 +18,10 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.config import Settings
-from redbroker.engine.cluster.pressure import Pressure
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.folded_log import FoldedLog
+from redbroker.base.types import portions
+from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log.appends import Appended, Appends, PendingBatches
 from redbroker.engine.log.following import Follower
@@ -29,15 +31,13 @@ from redbroker.engine.log.recent import RecentRecords
 from redbroker.engine.log.timestamps import first_at_or_after, latest_record
 from redbroker.engine.log.watermark import Watermark
 from redbroker.engine.scripts import script
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.folded_log import FoldedLog
-from redbroker.types import portions
+from redbroker.settings.config import Settings
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
     from redbroker.engine.announcements import Announcements
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.partition import LogState, Partition
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.storage import Address, Storage
     from redbroker.wire.records import BatchHeader
 

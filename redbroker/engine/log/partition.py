@@ -11,13 +11,13 @@ from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.slots import key_slot
-from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.recent import Recent
+    from redbroker.engine.metadata.topic import Topic
 
     OwnPartitions = Callable[[Callable[[Topic], bool]], Awaitable[list["Partition"]]]
     """Returns the partitions that this process leads, of the topics that a function selects."""

@@ -13,18 +13,18 @@ from collections.abc import Awaitable, Callable, Sequence
 from struct import Struct
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition, portions
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log.partition import PARTITIONS_CACHED_MAX, LogState, Partition
 from redbroker.engine.scripts import script
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition, portions
+from redbroker.settings.config import Settings
 from redbroker.wire.records import new_tuple, read_headers
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.recent import Slice
     from redbroker.engine.log.watermark import Watermark
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.storage import Storage
     from redbroker.wire.log_object import AbortedRange
 

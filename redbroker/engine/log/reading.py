@@ -25,17 +25,17 @@ from collections.abc import Sequence
 from itertools import accumulate, takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.partition import stable_offset
 from redbroker.engine.log.partitions import LAST_OFFSET_DELTA, Partitions, StoredBatch, split, stored
 from redbroker.engine.log.recent import PROVEN_S
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
     from redbroker.engine.announcements import Announcements
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.partition import LogState, Partition
     from redbroker.engine.log.recent import Slice
+    from redbroker.engine.metadata.topic import Topic
 
 log = logging.getLogger(__name__)
 

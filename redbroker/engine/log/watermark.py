@@ -25,17 +25,17 @@ import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.background import stop
+from redbroker.base.background import stop
+from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import timeout
+from redbroker.base.types import portions
 from redbroker.engine.log.partition import PARTITIONS_CACHED_MAX, LogEnd
 from redbroker.engine.scripts import script
-from redbroker.errors import KafkaError
-from redbroker.timeouts import timeout
-from redbroker.types import portions
 
 if TYPE_CHECKING:
     from redbroker.engine.announcements import Announcements
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.partition import LogState, Partition
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.storage import Address, Storage
 
 WAIT_MS = 200

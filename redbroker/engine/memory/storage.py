@@ -11,17 +11,17 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.errors import KafkaError
 from redbroker.engine.announcements import Announcements, Channel
-from redbroker.engine.cluster.durability import Durability
 from redbroker.engine.memory.server import MemoryServer
+from redbroker.engine.metadata.durability import Durability
 from redbroker.engine.redis.reply_errors import translate
 from redbroker.engine.scripts import Script
 from redbroker.engine.storage import Address, Argument, PendingReply
-from redbroker.errors import KafkaError
 from redbroker.metrics import RedisStats
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
 
 MEMORY = Address("memory", 0)
 

@@ -18,7 +18,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
-from redbroker.background import first_of
+from redbroker.base.background import first_of
+from redbroker.base.errors import ErrorCode
 from redbroker.engine.quorum.keeper import Keeper
 from redbroker.engine.quorum.log_lines import configure
 from redbroker.engine.quorum.port_access import PortAccess
@@ -28,11 +29,10 @@ from redbroker.engine.quorum.voter_port import VoterPort
 from redbroker.engine.quorum.voter_server import VoterServer
 from redbroker.engine.redis.target import parse_target
 from redbroker.engine.storage import StorageError
-from redbroker.errors import ErrorCode
 from redbroker.security.addresses import is_loopback
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger("redbroker")
 

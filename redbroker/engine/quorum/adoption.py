@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from redbroker.background import stop
+from redbroker.base.background import stop
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.changes import change, failure, newest_state, newest_status, reign_of, target_of
 from redbroker.engine.quorum.cluster_node import list_key
@@ -34,7 +34,7 @@ from redbroker.engine.storage_url import is_embedded, storage_name
 from redbroker.machines.quorum.state import ALL_SLOTS, QuorumState, Shard
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 IN_SYNC_S = 15.0
 LATE_S = 2.0

@@ -17,17 +17,17 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, closing
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode
 from redbroker.engine.quorum.reign import Reign, VoterConnections, claim
 from redbroker.engine.redis.discovery import ask, read_status, reason
 from redbroker.engine.redis.target import Access, Target, parse_target
 from redbroker.engine.storage import Address, StorageError, read_address
 from redbroker.engine.storage_url import is_embedded, storage_name
-from redbroker.errors import ErrorCode
 from redbroker.machines.quorum.report import VoterStatus
 from redbroker.machines.quorum.state import QuorumState
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 TERMS_TRIED = 10
 

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode
 from redbroker.engine.quorum.admission import check_data, check_users, examine, list_epoch
 from redbroker.engine.quorum.changes import change, failure, newest_state, reign, store, target_of
 from redbroker.engine.quorum.cluster_node import list_key
@@ -21,12 +22,11 @@ from redbroker.engine.redis.connection import CommandRejected
 from redbroker.engine.redis.discovery import ask, read_info
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import StorageError, parse_info, read_address
-from redbroker.errors import ErrorCode
 from redbroker.machines.quorum.shard import Follow, Lead
 from redbroker.machines.quorum.state import QuorumState, Shard
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 CARRIED_OUT_S = 15.0
 """How long a command waits until the keepers have carried out its change."""

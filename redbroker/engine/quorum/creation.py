@@ -28,8 +28,8 @@ from redbroker.machines.quorum.report import VoterStatus
 from redbroker.machines.quorum.state import ALL_SLOTS, QuorumState, Shard
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.redis.checks import Finding
+    from redbroker.settings.config import Settings
 
 
 class Plan(NamedTuple):

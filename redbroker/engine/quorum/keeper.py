@@ -20,7 +20,7 @@ import time
 from collections.abc import Mapping
 from dataclasses import replace
 
-from redbroker.background import stop
+from redbroker.base.background import stop
 from redbroker.engine.quorum.cluster_node import list_key
 from redbroker.engine.quorum.observer import LOOK_S, RECENT_S, Observer
 from redbroker.engine.quorum.orders import Fenced, Orders

@@ -27,17 +27,17 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, cast
 
-from redbroker.background import stop
+from redbroker.base.background import stop
+from redbroker.base.errors import ErrorCode
 from redbroker.engine.quorum.changes import ask_voters, newest_state, target_of
 from redbroker.engine.quorum.copy_changes import find_run_id, until
 from redbroker.engine.quorum.creation import create
 from redbroker.engine.redis.embedded import lock_file, open_lock, server_binary
 from redbroker.engine.redis.local_password import ensure_password, publish, withdraw
 from redbroker.engine.storage import StorageError
-from redbroker.errors import ErrorCode
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger("redbroker")
 

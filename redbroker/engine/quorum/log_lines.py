@@ -1,4 +1,4 @@
-"""The log of a voter: the same lines as `redbroker/logs.py` writes, without structlog, which needs 5 MB."""
+"""The log of a voter: the same lines as `redbroker/base/logs.py` writes, without structlog, which needs 5 MB."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import logging
 from datetime import UTC, datetime
 
-from redbroker.logs import printable, printable_lines
+from redbroker.base.logs import printable, printable_lines
 
 
 class LogLines(logging.Formatter):

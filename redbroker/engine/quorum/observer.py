@@ -21,6 +21,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
+from redbroker.base.timeouts import timeout
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.cluster_node import ClusterNode, read_myself, settings_of
 from redbroker.engine.redis.command import ControlCommand
@@ -31,7 +32,6 @@ from redbroker.engine.redis.rights import CHECK, voter_questions
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import StorageError, parse_info, read_address
 from redbroker.machines.quorum.shard import Seen
-from redbroker.timeouts import timeout
 
 log = logging.getLogger(__name__)
 

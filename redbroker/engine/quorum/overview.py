@@ -16,7 +16,7 @@ from redbroker.machines.quorum.report import QuorumReport
 from redbroker.machines.quorum.state import Shard
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 TIMEOUT_S = 1.0
 CLIENT = re.compile(r"^slave\d+:ip=([^,]+),port=(\d+),state=online,offset=(\d+),lag=(\d+)", re.M)

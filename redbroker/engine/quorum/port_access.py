@@ -10,11 +10,11 @@ import logging
 import ssl
 from pathlib import Path
 
-from redbroker.config import SettingsError
+from redbroker.base.files import FileChanges
 from redbroker.engine.redis.target import Access, wrong
 from redbroker.engine.storage import StorageError
-from redbroker.files import FileChanges
-from redbroker.pem import load_own
+from redbroker.settings.config import SettingsError
+from redbroker.settings.pem import load_own
 
 log = logging.getLogger(__name__)
 

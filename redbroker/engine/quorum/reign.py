@@ -11,7 +11,7 @@ import secrets
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any
 
-from redbroker.background import Tasks
+from redbroker.base.background import Tasks
 from redbroker.engine.redis.connection import CommandRejected, Connection, open_connection
 from redbroker.engine.redis.discovery import reason
 from redbroker.engine.redis.target import Access

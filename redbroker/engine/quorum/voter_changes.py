@@ -12,7 +12,7 @@ from redbroker.machines.quorum.leader import is_majority
 from redbroker.machines.quorum.state import QuorumState
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 
 async def add_voter(settings: Settings, voter: str) -> QuorumState:

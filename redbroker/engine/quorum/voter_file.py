@@ -15,9 +15,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from redbroker.base.errors import ErrorCode
+from redbroker.base.later_fields import later_fields
 from redbroker.engine.storage import StorageError
-from redbroker.errors import ErrorCode
-from redbroker.later_fields import later_fields
 from redbroker.machines.quorum.voter import Entry, Voter
 
 

@@ -23,12 +23,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
-from redbroker.background import shielded
+from redbroker.base.background import shielded
+from redbroker.base.timeouts import timeout
 from redbroker.engine.quorum.voter_file import Member, VoterFile
 from redbroker.engine.quorum.voter_port import CommandError
 from redbroker.machines.quorum.state import QuorumState
 from redbroker.machines.quorum.voter import Entry, Rejected, Voter, digest_of
-from redbroker.timeouts import timeout
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

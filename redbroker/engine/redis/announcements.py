@@ -11,14 +11,14 @@ import logging
 import random
 from collections.abc import Iterable
 
-from redbroker.background import stop
-from redbroker.config import Settings
+from redbroker.base.background import stop
 from redbroker.engine.announcements import Announcements, Channel
-from redbroker.engine.cluster.stretch import Stretch, unstretched
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.redis.subscriber import Subscriber
 from redbroker.engine.redis.topology import Topology
 from redbroker.engine.storage import Address, StorageError
+from redbroker.engine.stretch import Stretch, unstretched
+from redbroker.settings.config import Settings
 
 RETRY_FIRST_S = 0.02
 RETRY_LONGEST_S = 1.0

@@ -11,14 +11,14 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from redbroker.engine.cluster.durability import MIN_INSYNC, Durability, counted
-from redbroker.engine.cluster.rejections import REJECTIONS, REJECTS_ALL
+from redbroker.base.errors import ErrorCode
+from redbroker.engine.health.rejections import REJECTIONS, REJECTS_ALL
+from redbroker.engine.metadata.durability import MIN_INSYNC, Durability, counted
 from redbroker.engine.storage import StorageError
-from redbroker.errors import ErrorCode
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.settings.config import Settings
 
 VERSION_MIN = (7, 0)
 REPL_TIMEOUT_S = 15

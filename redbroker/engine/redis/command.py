@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.redis.resp import Payload, ScriptPrefix, encode
 from redbroker.engine.storage import Argument, PendingReply
-from redbroker.errors import ErrorCode, KafkaError
 
 
 class Command(PendingReply):

@@ -19,14 +19,14 @@ from typing import Any
 
 import hiredis
 
+from redbroker.base.errors import ErrorCode
+from redbroker.base.timeouts import timeout
 from redbroker.engine.redis.command import Command, ControlCommand, end_control_commands
 from redbroker.engine.redis.credentials import Login
 from redbroker.engine.redis.resp import Segment, join_small
 from redbroker.engine.redis.target import Access
 from redbroker.engine.redis.tls import StorageTls
 from redbroker.engine.storage import Address, Argument, StorageError, parse_info
-from redbroker.errors import ErrorCode
-from redbroker.timeouts import timeout
 
 READ_BUFFER_BYTES = 131_072
 WRITE_CHUNK_BYTES = 1_048_576

@@ -16,10 +16,10 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
+from redbroker.base.errors import ErrorCode
+from redbroker.base.folded_log import FoldedLog
+from redbroker.base.timeouts import timeout
 from redbroker.engine.storage import StorageError
-from redbroker.errors import ErrorCode
-from redbroker.folded_log import FoldedLog
-from redbroker.timeouts import timeout
 
 KEPT_S = 30.0
 RETRY_S = 5.0

@@ -19,7 +19,9 @@ from typing import Any
 
 import hiredis
 
-from redbroker.background import stop
+from redbroker.base.background import stop
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.engine.redis.connection import INFO, connected, master_ids
 from redbroker.engine.redis.replicas import Replica, replication_clients
 from redbroker.engine.redis.target import Access, Target, wrong
@@ -32,11 +34,9 @@ from redbroker.engine.redis.topology import (
     read_cluster_slots,
 )
 from redbroker.engine.storage import Address, Argument, StorageError, parse_hash, parse_info, read_address
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.quorum.report import QuorumReport, VoterStatus
 from redbroker.machines.quorum.state import QuorumState
 from redbroker.machines.quorum.voter import Entry, digest_of
-from redbroker.timeouts import timeout
 
 ASKED_MAX = 8
 OTHER_REPLIES_S = 0.05

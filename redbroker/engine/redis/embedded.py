@@ -43,12 +43,12 @@ from urllib.parse import quote
 
 import anyio
 
+from redbroker.base.errors import ErrorCode
+from redbroker.base.timeouts import timeout
 from redbroker.engine.redis.connection import CommandRejected, Connection, connected, open_connection
 from redbroker.engine.redis.private_files import close_files
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import Address, StorageError, parse_info
-from redbroker.errors import ErrorCode
-from redbroker.timeouts import timeout
 
 log = logging.getLogger(__name__)
 

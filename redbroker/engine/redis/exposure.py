@@ -11,19 +11,19 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
+from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.checks import Finding
 from redbroker.engine.redis.discovery import ask
 from redbroker.engine.redis.rights import ARGUMENTS, forbidden
 from redbroker.engine.storage import Address, parse_info, read_address
 from redbroker.engine.storage_url import is_embedded
-from redbroker.errors import KafkaError
 from redbroker.security.addresses import is_loopback
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.redis.storage import RedisStorage
     from redbroker.engine.redis.target import Access, Target
     from redbroker.engine.storage import Storage
+    from redbroker.settings.config import Settings
 
 FIXED = {
     "redis": ((7, 2, 16), (7, 4, 11), (8, 2, 9), (8, 4, 6), (8, 6, 6), (8, 8, 2), (8, 10, 1)),

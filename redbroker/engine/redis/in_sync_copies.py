@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING
 from redbroker.machines.quorum.state import ALL_SLOTS, EVENTS_MAX, Event
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.durability import Durability
+    from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.redis.storage import RedisStorage
     from redbroker.engine.redis.topology import Topology
+    from redbroker.settings.config import Settings
 
 STOPPED_S = 4.0
 """Usually the voters remove a missing copy earlier, and writes continue."""

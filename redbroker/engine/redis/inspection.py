@@ -7,21 +7,21 @@ import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Literal, cast
 
-from redbroker.engine.cluster.pressure import memory_share
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.health.pressure import memory_share
 from redbroker.engine.redis.checks import CONFIGS, Finding, check_replica, check_server, check_version
 from redbroker.engine.redis.discovery import ask, read_info, read_pairs, reason
 from redbroker.engine.redis.quorum_checks import QUORUM_CONFIGS, check_copies, check_copy, check_voters
 from redbroker.engine.redis.rights import CHECK, missing_rules, questions
 from redbroker.engine.storage import Address, Argument, parse_info, read_address
 from redbroker.engine.storage_url import free_disk_bytes, is_embedded
-from redbroker.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.durability import Durability
+    from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.redis.storage import RedisStorage
     from redbroker.engine.redis.target import Access
     from redbroker.engine.storage import Storage
+    from redbroker.settings.config import Settings
 
 REPLICA_TIMEOUT_S = 1.0
 

@@ -11,10 +11,10 @@ import logging
 import random
 from collections.abc import Callable, Iterable
 
+from redbroker.base.timeouts import timeout
 from redbroker.engine.redis.connection import Connection, check_login, login_command
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import Address, StorageError
-from redbroker.timeouts import timeout
 
 RENEW_S = 60.0
 

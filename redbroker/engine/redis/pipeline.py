@@ -28,14 +28,14 @@ from typing import Protocol
 
 import hiredis
 
-from redbroker.background import stop
-from redbroker.backoff import Backoff
-from redbroker.config import Settings
+from redbroker.base.background import stop
+from redbroker.base.backoff import Backoff
+from redbroker.base.errors import ErrorCode
 from redbroker.engine.redis.command import Command, ControlCommand, FailFastCommand
 from redbroker.engine.redis.connection import Connection, Owner
 from redbroker.engine.storage import Address, Argument, StorageError
-from redbroker.errors import ErrorCode
 from redbroker.metrics import RedisStats
+from redbroker.settings.config import Settings
 
 CHECK_S = 0.05
 RECONNECT_FIRST_S = 0.02

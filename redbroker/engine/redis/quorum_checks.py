@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from redbroker.engine.cluster.durability import counted
+from redbroker.engine.metadata.durability import counted
 from redbroker.engine.redis.checks import Finding, check_replica
 from redbroker.engine.storage import read_address
 from redbroker.machines.quorum.report import SILENT_MS_MAX, QuorumReport

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from redbroker.engine.cluster.rejections import reason_of
+from redbroker.engine.health.rejections import reason_of
 
 if TYPE_CHECKING:
     from redbroker.engine.redis.pipeline import Pipeline

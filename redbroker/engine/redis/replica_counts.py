@@ -23,21 +23,21 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING
 
-from redbroker.engine.cluster.stretch import Stretch, unstretched
+from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.checks import missing_replicas
 from redbroker.engine.redis.replica_names import check_replica_names
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import SLOTS
-from redbroker.errors import KafkaError
+from redbroker.engine.stretch import Stretch, unstretched
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.durability import Durability
     from redbroker.engine.keys import MetaKeys
+    from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.redis.replicas import Names
     from redbroker.engine.redis.storage import RedisStorage
     from redbroker.engine.redis.topology import Master, Topology
     from redbroker.engine.storage import Address
+    from redbroker.settings.config import Settings
 
 ALL_SLOTS = ((0, SLOTS - 1),)
 

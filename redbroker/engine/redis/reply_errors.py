@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from redbroker.errors import ErrorCode
+from redbroker.base.errors import ErrorCode
 
 # The command did not run, and may succeed soon, perhaps on another node: the server or the cluster is changing.
 TRANSIENT = frozenset({"TRYAGAIN", "CLUSTERDOWN", "LOADING", "READONLY", "MASTERDOWN", "BUSY"})

@@ -13,9 +13,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Protocol
 
+from redbroker.base.errors import ErrorCode
 from redbroker.engine.redis.command import Command
 from redbroker.engine.redis.pipeline import Pipeline
-from redbroker.errors import ErrorCode
 
 
 class Routes(Protocol):

@@ -16,14 +16,14 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.keys import MetaKeys, copies_key
 from redbroker.engine.scripts import all_scripts, script
 from redbroker.engine.storage import StorageError
-from redbroker.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.redis.storage import RedisStorage
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

@@ -19,8 +19,9 @@ from typing import Any, NamedTuple
 
 import hiredis
 
-from redbroker.background import stop
-from redbroker.config import Settings
+from redbroker.base.background import stop
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.folded_log import FoldedLog
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.redis.acked_pipeline import AckedCommand, AckedPipeline
 from redbroker.engine.redis.command import Command, FailFastCommand
@@ -39,11 +40,10 @@ from redbroker.engine.redis.topology import Topology, read_redirect
 from redbroker.engine.scripts import Script, for_database, script
 from redbroker.engine.slots import SLOTS, key_slot
 from redbroker.engine.storage import Address, Argument, PendingReply, ReplicaSource
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.folded_log import FoldedLog
 from redbroker.machines.quorum.report import QuorumReport
 from redbroker.machines.quorum.state import QuorumState
 from redbroker.metrics import RedisStats
+from redbroker.settings.config import Settings
 
 ATTEMPTS_MIN = 5
 PREFIXES_MAX = 65_536

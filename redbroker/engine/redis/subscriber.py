@@ -18,12 +18,12 @@ from typing import Any, Protocol
 
 import hiredis
 
-from redbroker.engine.cluster.stretch import Stretch
 from redbroker.engine.redis.connection import Connection, Owner, open_connection
 from redbroker.engine.redis.resp import encode
 from redbroker.engine.redis.target import Access
 from redbroker.engine.redis.topology import Topology
 from redbroker.engine.storage import Address
+from redbroker.engine.stretch import Stretch
 
 PING_S = 1.0
 

@@ -21,16 +21,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, unquote
 
+from redbroker.base.errors import ErrorCode
+from redbroker.base.text_files import password_in
 from redbroker.engine.redis.credentials import Credentials, Login
 from redbroker.engine.redis.local_password import password_for
 from redbroker.engine.redis.tls import StorageTls
 from redbroker.engine.storage import Address, StorageError
 from redbroker.engine.storage_url import redacted
-from redbroker.errors import ErrorCode
-from redbroker.text_files import password_in
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 REDIS_PORT = 6379
 SENTINEL_PORT = 26379

@@ -11,14 +11,14 @@ import ssl
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.config import SettingsError
+from redbroker.base.errors import ErrorCode
+from redbroker.base.files import FileChanges
 from redbroker.engine.storage import StorageError
-from redbroker.errors import ErrorCode
-from redbroker.files import FileChanges
-from redbroker.pem import client_context, load_own
+from redbroker.settings.config import SettingsError
+from redbroker.settings.pem import client_context, load_own
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

@@ -14,19 +14,19 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.background import Tasks
-from redbroker.engine.cluster.configs import dlq_of
+from redbroker.base.background import Tasks
+from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.engine.log.log import Append, Read
+from redbroker.engine.metadata.configs import dlq_of
 from redbroker.engine.shares.shares import EXHAUSTED
-from redbroker.errors import ErrorCode, KafkaError, raised
 from redbroker.wire.records import HEADER_BYTES, Record, build_batch, iter_records, read_header
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.topic import Topic
-    from redbroker.engine.cluster.topics import Topics
     from redbroker.engine.log.log import Log
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.shares.shares import AcquiredRange, SharePartition
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

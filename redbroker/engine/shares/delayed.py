@@ -15,14 +15,14 @@ from __future__ import annotations
 import secrets
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import PartitionKeys, ShareKeys
 from redbroker.engine.scripts import script
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.pressure import Pressure
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.health.pressure import Pressure
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.shares import Shares
 
 ID_CHARACTERS = 16

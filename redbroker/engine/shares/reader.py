@@ -23,20 +23,20 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.engine.log.log import Read
 from redbroker.engine.log.partitions import split
 from redbroker.engine.log.reading import belongs
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits, ShareState
-from redbroker.errors import ErrorCode, KafkaError, raised
-from redbroker.kafka_configs.share_groups import by_duration_ms
+from redbroker.settings.kafka_configs.share_groups import by_duration_ms
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.log import Log, StoredBatch
     from redbroker.engine.log.reading import AbortedTransaction, ReadResult
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.shares import SharePartition, Shares
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

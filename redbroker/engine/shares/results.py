@@ -13,16 +13,16 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.engine.keys import ResultKeys
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.timeouts import timeout
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.announcements import Announcements
     from redbroker.engine.storage import Argument, Storage
+    from redbroker.settings.config import Settings
 
 TTL_MS = 3_600_000
 """How long Redis keeps a result, unless its sender chooses a time."""

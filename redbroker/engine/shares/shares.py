@@ -16,21 +16,21 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from weakref import WeakValueDictionary
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import portions
 from redbroker.engine.keys import ShareKeys
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import portions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from redbroker.config import Settings
     from redbroker.engine.announcements import Announcements
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.log import Log
     from redbroker.engine.log.partition import Partition
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.storage import Storage
+    from redbroker.settings.config import Settings
 
 DEAD_LETTER = b"!"
 EXHAUSTED = b"!1"

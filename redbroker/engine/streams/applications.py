@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.storage import parse_hash
-from redbroker.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.durability import Durability
+    from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.storage import Storage
 
 __all__ = ["Applications"]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.base.types import portions
 from redbroker.engine.keys import copies_key
-from redbroker.types import portions
 
 if TYPE_CHECKING:
     from redbroker.engine.keys import TaskKeys

@@ -14,14 +14,14 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
 from redbroker.engine.storage import parse_hash
-from redbroker.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.durability import Durability
     from redbroker.engine.keys import TaskKeys
+    from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.storage import Argument, Storage
 
 __all__ = ["LOST", "Changes", "StateError", "StateReads", "StoredTask", "Taken"]

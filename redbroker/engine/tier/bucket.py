@@ -28,10 +28,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
+from redbroker.base.errors import ErrorCode, KafkaError, install_fix
+from redbroker.base.timeouts import timeout
+from redbroker.base.types import portions
 from redbroker.engine.storage import StorageError
-from redbroker.errors import ErrorCode, KafkaError, install_fix
-from redbroker.timeouts import timeout
-from redbroker.types import portions
 
 if TYPE_CHECKING:
     from obstore import ObjectMeta

@@ -16,6 +16,8 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition, portions
 from redbroker.engine.keys import MetaKeys, PartitionKeys
 from redbroker.engine.scripts import script
 from redbroker.engine.tier.bucket import MissingObject
@@ -23,18 +25,16 @@ from redbroker.engine.tier.objects import LogObject, partition_path, topics_path
 from redbroker.engine.tier.parts import PART_BLOCKS
 from redbroker.engine.tier.reading import load_head
 from redbroker.engine.tier.restoring import add_names, parse_names
-from redbroker.errors import KafkaError
-from redbroker.types import TopicPartition, portions
 from redbroker.wire.log_object import HEAD_BYTES, DamagedObject, check_blocks
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.topic import Topic
-    from redbroker.engine.cluster.topics import Topics
     from redbroker.engine.log.partition import OwnPartitions, Partition
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.storage import Storage
     from redbroker.engine.tier.bucket import Bucket
     from redbroker.engine.tier.stats import TierStats
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

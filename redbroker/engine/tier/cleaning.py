@@ -21,15 +21,15 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 from uuid import UUID
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import portions
 from redbroker.engine.scripts import script
 from redbroker.engine.tier.objects import partition_path, topic_path
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import portions
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.durability import Durability
     from redbroker.engine.keys import MetaKeys
     from redbroker.engine.log.partition import OwnPartitions, Partition
+    from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.storage import Storage
     from redbroker.engine.tier.bucket import Bucket
     from redbroker.engine.tier.stats import TierStats

@@ -26,24 +26,24 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.engine.log.partitions import stored
 from redbroker.engine.log.reading import parse_aborted
 from redbroker.engine.scripts import script
 from redbroker.engine.tier.objects import LogObject, new_token, partition_path
 from redbroker.engine.tier.status import upload_ms
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.timeouts import timeout
 from redbroker.wire.log_object import HEAD_BYTES, AbortedRange, ObjectWriter
 from redbroker.wire.records import crc32c
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.pressure import Pressure
+    from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.log.partition import OwnPartitions, Partition
     from redbroker.engine.log.partitions import Partitions
     from redbroker.engine.storage import Storage
     from redbroker.engine.tier.bucket import Bucket
     from redbroker.engine.tier.stats import TierStats
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 import orjson
 
+from redbroker.base.errors import KafkaError
 from redbroker.engine.tier.stats import Failure
-from redbroker.errors import KafkaError
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.workers import Workers
     from redbroker.engine.keys import MetaKeys
+    from redbroker.engine.metadata.workers import Workers
     from redbroker.engine.storage import Storage
     from redbroker.engine.tier.stats import TierStats
 

@@ -10,9 +10,9 @@ from bisect import bisect_left, bisect_right
 from operator import attrgetter
 from typing import TYPE_CHECKING, TypeAlias
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.tier.objects import LogObject
 from redbroker.engine.tier.recently import Recently
-from redbroker.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

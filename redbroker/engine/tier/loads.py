@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import Coroutine, Hashable
 from typing import Any, Generic, TypeVar
 
-from redbroker.background import shielded, stop
-from redbroker.errors import KafkaError
+from redbroker.base.background import shielded, stop
+from redbroker.base.errors import KafkaError
 
 RESULT_KEPT_S = 0.2
 ERROR_KEPT_S = 1.0

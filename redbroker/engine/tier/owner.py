@@ -25,11 +25,11 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import StorageError
 from redbroker.engine.tier.bucket import MissingObject
 from redbroker.engine.tier.objects import OWNERS, meta_path
-from redbroker.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
     from redbroker.engine.keys import MetaKeys

@@ -18,6 +18,7 @@ import logging
 import time
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.partitions import TierRecords
 from redbroker.engine.tier.bucket import MissingObject
 from redbroker.engine.tier.listing import Listing
@@ -26,18 +27,17 @@ from redbroker.engine.tier.objects import LogObject, partition_path
 from redbroker.engine.tier.parts import Part, blocks_of, number_of, part_of
 from redbroker.engine.tier.recently import Recently
 from redbroker.engine.tier.searching import SearchedTier
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.log_object import DamagedObject, Head, check_blocks, read_head
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from redbroker.config import Settings
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.storage import Storage
     from redbroker.engine.tier.bucket import Bucket
     from redbroker.engine.tier.restoring import Restoring
     from redbroker.engine.tier.stats import TierStats
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

@@ -19,14 +19,16 @@ from typing import TYPE_CHECKING
 
 import orjson
 
-from redbroker.engine.cluster.changes import Changes, record_alone
-from redbroker.engine.cluster.level import check_level
-from redbroker.engine.cluster.security import Security
-from redbroker.engine.cluster.topic import Topic, unpack_topic
-from redbroker.engine.cluster.workers import CLUSTER_ID
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition, portions
+from redbroker.engine.audit.changes import Changes, record_alone
 from redbroker.engine.groups.group_list import summary
 from redbroker.engine.groups.offsets import partition_of
 from redbroker.engine.keys import GroupKeys, MetaKeys, PartitionKeys, SecurityKeys
+from redbroker.engine.metadata.level import check_level
+from redbroker.engine.metadata.security import Security
+from redbroker.engine.metadata.topic import Topic, unpack_topic
+from redbroker.engine.metadata.workers import CLUSTER_ID
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import StorageError, parse_hash
 from redbroker.engine.tier.chain import Chain
@@ -34,14 +36,12 @@ from redbroker.engine.tier.objects import LogObject, meta_path, topics_path
 from redbroker.engine.tier.owner import Owner, clusters
 from redbroker.engine.tier.restoring import UNKNOWN, Restored, Restoring, restored, store
 from redbroker.engine.tier.snapshots import RECOVERY, UNFINISHED, Snapshot, Snapshots
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition, portions
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.durability import Durability
+    from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.storage import Storage
     from redbroker.engine.tier.bucket import Bucket
+    from redbroker.settings.config import Settings
 
 AT_ONCE = 50
 ALIVE_MS = 300_000

@@ -22,26 +22,26 @@ import secrets
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
-from redbroker.background import stop
+from redbroker.base.background import stop
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.keys import MetaKeys, answers_channel
 from redbroker.engine.log.partitions import TierRecords
 from redbroker.engine.log.recent import Slice
 from redbroker.engine.scripts import script
 from redbroker.engine.tier.loads import Loads
 from redbroker.engine.tier.searching import SearchedTier
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.log_object import ABORTED, AbortedRange
 from redbroker.wire.records import read_headers
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.announcements import Announcements
-    from redbroker.engine.cluster.topics import Topics
-    from redbroker.engine.cluster.workers import Workers
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.log.partitions import Partitions
+    from redbroker.engine.metadata.topics import Topics
+    from redbroker.engine.metadata.workers import Workers
     from redbroker.engine.storage import Storage
     from redbroker.engine.tier.reading import TierReader
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

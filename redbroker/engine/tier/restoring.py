@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import orjson
 
-from redbroker.background import shielded, stop
+from redbroker.base.background import shielded, stop
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition, portions
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.scripts import script
 from redbroker.engine.tier.chain import Chain, chain_of
 from redbroker.engine.tier.objects import LogObject, partition_path
 from redbroker.engine.tier.owner import EMPTY
 from redbroker.engine.tier.snapshots import Logged
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition, portions
 
 if TYPE_CHECKING:
     from uuid import UUID

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import KafkaError
 from redbroker.engine.log.partitions import StoredBatch, TierRecords, split
 from redbroker.engine.log.timestamps import first_at_or_after, latest_record
 from redbroker.engine.tier.listing import objects_from
-from redbroker.errors import KafkaError
 
 if TYPE_CHECKING:
     from redbroker.engine.log.partition import Partition

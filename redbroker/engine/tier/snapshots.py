@@ -30,13 +30,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
-from redbroker.engine.cluster.level import LEVEL
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition, portions
 from redbroker.engine.keys import GroupKeys, MetaKeys, PartitionKeys, SecurityKeys, ShareKeys
+from redbroker.engine.metadata.level import LEVEL
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
 from redbroker.engine.tier.objects import meta_path
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition, portions
 
 if TYPE_CHECKING:
     from redbroker.engine.storage import Storage

@@ -7,7 +7,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 
 FAILURES = {
     "copy": "records were not copied",

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.engine.cluster.status import AT_ONCE
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition, portions
+from redbroker.engine.health.status import AT_ONCE
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log.log import values
 from redbroker.engine.scripts import script
 from redbroker.engine.tier.objects import LogObject
-from redbroker.errors import KafkaError
-from redbroker.types import TopicPartition, portions
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.storage import Storage
+    from redbroker.settings.config import Settings
 
 
 class TierOffsets(NamedTuple):

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import StorageError
 from redbroker.engine.tier.bucket import Bucket
@@ -26,20 +27,19 @@ from redbroker.engine.tier.relay import Relay
 from redbroker.engine.tier.restoring import Restoring
 from redbroker.engine.tier.snapshots import Snapshots
 from redbroker.engine.tier.stats import TierStats
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.wire.records import crc32c
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
     from redbroker.engine.announcements import Announcements
-    from redbroker.engine.cluster.durability import Durability
-    from redbroker.engine.cluster.pressure import Pressure
-    from redbroker.engine.cluster.topics import Topics
-    from redbroker.engine.cluster.workers import Workers
+    from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.keys import MetaKeys
     from redbroker.engine.log.partition import OwnPartitions, Partition
     from redbroker.engine.log.partitions import Partitions
+    from redbroker.engine.metadata.durability import Durability
+    from redbroker.engine.metadata.topics import Topics
+    from redbroker.engine.metadata.workers import Workers
     from redbroker.engine.storage import Storage
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

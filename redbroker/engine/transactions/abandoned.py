@@ -10,14 +10,14 @@ import logging
 import time
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.transactions.markers import OpenTransaction, open_transaction
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import ProducerEpoch
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.groups.pending_offsets import PendingOffsets
     from redbroker.engine.log.log import Log
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.storage import Storage
     from redbroker.engine.transactions.markers import Markers
     from redbroker.engine.transactions.transactions import Transactions

@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from redbroker.errors import KafkaError
-from redbroker.types import portions
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import portions
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.offsets import Offsets

@@ -17,14 +17,14 @@ import random
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.background import Tasks
+from redbroker.base.background import Tasks
+from redbroker.base.errors import ErrorCode, KafkaError, known_later
+from redbroker.base.types import portions
 from redbroker.engine.groups.errors import STORAGE_ERRORS
-from redbroker.errors import ErrorCode, KafkaError, known_later
-from redbroker.types import portions
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.rendezvous import Worker
-    from redbroker.engine.cluster.workers import Workers
+    from redbroker.engine.metadata.rendezvous import Worker
+    from redbroker.engine.metadata.workers import Workers
     from redbroker.engine.transactions.outages import Outages
     from redbroker.engine.transactions.transactions import Transactions
 

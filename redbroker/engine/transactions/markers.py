@@ -11,19 +11,19 @@ from collections.abc import Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import portions
 from redbroker.engine.log.log import Append, Appended, Log
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import portions
 from redbroker.wire.markers import marker_batch
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.topic import Topic
-    from redbroker.engine.cluster.topics import Topics
     from redbroker.engine.groups.pending_offsets import PendingOffsets
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.storage import Storage
     from redbroker.machines.transaction import ProducerEpoch, Transaction
+    from redbroker.settings.config import Settings
 
 DELETED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 """The topic was deleted, so there is nothing to mark."""

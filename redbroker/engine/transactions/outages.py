@@ -13,7 +13,7 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from redbroker.engine.cluster.stretch import Stretch, unstretched
+from redbroker.engine.stretch import Stretch, unstretched
 
 if TYPE_CHECKING:
     from redbroker.engine.storage import Storage

@@ -30,14 +30,16 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
-from redbroker.background import Tasks, stop
-from redbroker.backoff import Backoff
-from redbroker.engine.cluster.creators import Creators
-from redbroker.engine.cluster.list_copy import ListCopy
+from redbroker.base.background import Tasks, stop
+from redbroker.base.backoff import Backoff
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import timeout
+from redbroker.base.types import portions
 from redbroker.engine.groups.errors import STORAGE_ERRORS
 from redbroker.engine.keys import MetaKeys, TransactionKeys
+from redbroker.engine.metadata.creators import Creators
+from redbroker.engine.metadata.list_copy import ListCopy
 from redbroker.engine.scripts import script
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import (
     ONGOING,
     UNFINISHED,
@@ -52,15 +54,13 @@ from redbroker.machines.transaction import (
     Transaction,
     step,
 )  # fmt: skip
-from redbroker.timeouts import timeout
-from redbroker.types import portions
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
-    from redbroker.engine.cluster.durability import Durability
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.durability import Durability
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.storage import Storage
     from redbroker.engine.transactions.markers import Markers
+    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 

@@ -12,16 +12,16 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from redbroker.background import shielded
+from redbroker.base.background import shielded
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Appended
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import ProducerEpoch
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.groups.offsets import Commit
     from redbroker.engine.groups.pending_offsets import PendingOffsets
     from redbroker.engine.log.log import Log
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.transactions.abandoned import Abandoned
     from redbroker.engine.transactions.transactions import Transactions
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from redbroker.later_fields import later_fields
+from redbroker.base.later_fields import later_fields
 
 EVENTS_MAX = 50
 

@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from redbroker.later_fields import later_fields
+from redbroker.base.later_fields import later_fields
 from redbroker.machines.group import STREAMS_PROTOCOL, Session
 from redbroker.machines.streams.assignor import Candidate, Task, Tasks, assign
 from redbroker.machines.streams.internal_topics import Configured, configure

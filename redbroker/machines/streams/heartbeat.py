@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.group import Expire, GroupContext, Refresh, Step, Tick
 from redbroker.machines.members import check_deadlines, find_member, static_member
 from redbroker.machines.reconciliation import LEAVE_STATIC, STABLE
@@ -24,7 +24,7 @@ from redbroker.machines.streams.topology import InternalTopic, Topology
 from redbroker.machines.subscriptions import resolve
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 
 @dataclass(frozen=True, slots=True)

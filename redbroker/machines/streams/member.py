@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any
 
-from redbroker.later_fields import later_fields
+from redbroker.base.later_fields import later_fields
 from redbroker.machines.group import LaterValue
 from redbroker.machines.reconciliation import (
     LEAVE_STATIC,

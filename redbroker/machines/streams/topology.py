@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.later_fields import later_fields
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.later_fields import later_fields
 
 TOPIC_NAME = re.compile(r"(?!\.{1,2}\Z)[A-Za-z0-9._-]{1,249}")
 ID_CHARACTERS_MAX = 50

@@ -9,10 +9,10 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.errors import KafkaError
-from redbroker.kafka_configs.tables import TOPIC_CONFIGS
-from redbroker.kafka_configs.values import parse_config
-from redbroker.types import portions
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import portions
+from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
+from redbroker.settings.kafka_configs.values import parse_config
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine

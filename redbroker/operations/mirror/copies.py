@@ -16,9 +16,9 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.folded_log import FoldedLog
-from redbroker.types import TopicPartition, portions
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.folded_log import FoldedLog
+from redbroker.base.types import TopicPartition, portions
 
 if TYPE_CHECKING:
     from redbroker.operations.mirror.partition_copy import PartitionCopy

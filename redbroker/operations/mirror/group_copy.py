@@ -11,9 +11,9 @@ import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.types import TopicPartition, portions
 from redbroker.engine.groups.offsets import MIRRORED, NO_COMMIT, Commit, field
-from redbroker.errors import ErrorCode, KafkaError, raised
-from redbroker.types import TopicPartition, portions
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine

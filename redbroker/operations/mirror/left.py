@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from redbroker.base.types import TopicPartition, portions
 from redbroker.operations.mirror.partition_copy import not_copied
-from redbroker.types import TopicPartition, portions
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine

@@ -19,22 +19,22 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from redbroker.engine.cluster.mirrors import MirrorSigns
-from redbroker.engine.cluster.topic import FINISHED
-from redbroker.errors import ErrorCode, KafkaError, UsageError, raised
-from redbroker.folded_log import FoldedLog
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
+from redbroker.base.folded_log import FoldedLog
+from redbroker.base.types import TopicPartition, portions
+from redbroker.engine.metadata.mirrors import MirrorSigns
+from redbroker.engine.metadata.topic import FINISHED
 from redbroker.operations.mirror.config_copy import COPIED, ConfigCopy
 from redbroker.operations.mirror.copies import CREATED_AGAIN, TAKEN, Copies
 from redbroker.operations.mirror.group_copy import GroupCopy
 from redbroker.operations.mirror.left import records_left
 from redbroker.operations.mirror.partition_copy import PartitionCopy, copied_end
 from redbroker.operations.wording import counted
-from redbroker.types import TopicPartition, portions
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.log import Bounds
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.mirror.source import Source
 
 __all__ = ["Mirror"]

@@ -16,17 +16,17 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from redbroker.engine.cluster.producer_ids import TRANSACTIONAL_FROM
+from redbroker.base.errors import raised
+from redbroker.base.types import TopicPartition, portions
 from redbroker.engine.log.compression import AutoCompression, compressed_batch
 from redbroker.engine.log.log import Append
-from redbroker.errors import raised
-from redbroker.types import TopicPartition, portions
+from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
 from redbroker.wire.record_set import add_record
 from redbroker.wire.records import CONTROL, batch_of_payload
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.wire.record_set import Record
 
 __all__ = ["PartitionCopy", "copied_end", "not_copied"]

@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, NamedTuple, TypeVar
 
-from redbroker.errors import ErrorCode, KafkaError, UsageError, install_fix, raised
-from redbroker.types import TopicPartition, portions, record_name
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, install_fix, raised
+from redbroker.base.types import TopicPartition, portions, record_name
 from redbroker.wire.record_set import Record
 
 __all__ = ["Source", "Written"]

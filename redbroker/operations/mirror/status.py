@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from redbroker.engine.cluster.mirrors import MirrorSigns
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.offsets import MIRRORED, Commit, field
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.mirrors import MirrorSigns
 from redbroker.operations.mirror.left import records_left
-from redbroker.types import TopicPartition
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine

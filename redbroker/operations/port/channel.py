@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.wire import schema
 from redbroker.wire.frame import REQUEST_HEAD, RESPONSE_HEAD, SIZE
 from redbroker.wire.primitives import MalformedMessage, skip_tags

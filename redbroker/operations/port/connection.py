@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 import orjson
 
 from redbroker import __version__
-from redbroker.backoff import Backoff
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.backoff import Backoff
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.operations.port.channel import Channel
 from redbroker.operations.port.login import log_in
 from redbroker.operations.port.target import Address, Target
-from redbroker.timeouts import timeout
 from redbroker.wire.primitives import MalformedMessage
 
 if TYPE_CHECKING:

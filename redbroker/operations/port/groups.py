@@ -6,15 +6,15 @@ import builtins
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.authorizer import Right
 from redbroker.engine.groups.group_list import ListedGroup
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.port.connection import checked
 
 if TYPE_CHECKING:
+    from redbroker.base.types import TopicPartition
     from redbroker.operations.port.connection import PortConnection
     from redbroker.operations.port.topics import PortTopics
-    from redbroker.types import TopicPartition
 
 
 class PortGroups:

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.authorizer import Right
 from redbroker.engine.log.log import Bounds, Read, ReadResult
 from redbroker.engine.log.partitions import StoredBatch
 from redbroker.engine.log.reading import AbortedTransaction
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.port.connection import checked
 from redbroker.wire.records import read_headers
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.port.connection import PortConnection
 
 ARRIVING_MS = 100

@@ -9,7 +9,7 @@ import secrets
 from base64 import b64decode, b64encode
 from typing import TYPE_CHECKING, Any
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.security.scram import ITERATIONS_MAX, ITERATIONS_MIN, Mechanism, from_salted_password
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from redbroker.operations.port.target import Target
 from redbroker.operations.port.topics import PortTopics
 
 if TYPE_CHECKING:
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 
 class Port:

@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from redbroker.backoff import Backoff
+from redbroker.base.backoff import Backoff
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.authorizer import Right
 from redbroker.engine.log.compression import AutoCompression, compressed_batch
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.port.connection import RETRY_S, checked, is_lost
 from redbroker.security.quotas import PRODUCER_BYTES
 from redbroker.wire.partitioner import partition_of

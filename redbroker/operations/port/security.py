@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.operations.port.connection import checked, is_lost
 from redbroker.security.acls import AclBinding, AclFilter, Operation, PatternType, Permission, ResourceType
 from redbroker.security.quotas import QuotaEntity, Quotas, entity_of, names_of

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from redbroker.backoff import Backoff
-from redbroker.errors import UsageError
+from redbroker.base.backoff import Backoff
+from redbroker.base.errors import UsageError
 from redbroker.operations.port.connection import checked
 from redbroker.operations.port.producer import PortProducer
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.topic import Topic
     from redbroker.engine.log.offset_ranges import OffsetRanges
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.port.port import Port
 
 

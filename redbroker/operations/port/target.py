@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.errors import UsageError
+from redbroker.base.errors import UsageError
 
 if TYPE_CHECKING:
     import ssl
 
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 PROTOCOLS = ("plaintext", "ssl", "sasl_plaintext", "sasl_ssl")
 ADDRESS = re.compile(r"(?:(\w+)://)?(?:\[([0-9A-Fa-f:.]+)\]|([\w.-]+))(?::([0-9]{1,5}))?", re.ASCII)
@@ -67,7 +67,7 @@ def _parse(text: str) -> tuple[list[Address], str]:
 
 
 def _context(settings: Settings) -> ssl.SSLContext:
-    from redbroker.pem import client_context, load_own
+    from redbroker.settings.pem import client_context, load_own
 
     context = client_context("kafka_tls_ca_file", settings.kafka_tls_ca_file)
     if settings.kafka_tls_cert_file:

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.authorizer import Right
-from redbroker.engine.cluster.topic import Topic, check_name
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.kafka_configs.values import parse_configs, topic_defaults
+from redbroker.engine.metadata.topic import Topic, check_name
 from redbroker.operations.port.connection import checked
+from redbroker.settings.kafka_configs.values import parse_configs, topic_defaults
 
 if TYPE_CHECKING:
     from redbroker.operations.port.connection import PortConnection

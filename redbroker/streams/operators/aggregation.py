@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from redbroker.streams.serdes import Serde
+    from redbroker.streams.values.serdes import Serde
 
 __all__ = ["Aggregation"]
 

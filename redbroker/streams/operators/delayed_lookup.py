@@ -8,14 +8,14 @@ import orjson
 
 from redbroker.streams.operators.table_lookup import TableLookup
 from redbroker.streams.records import Records
-from redbroker.streams.store import TIME
+from redbroker.streams.stores.store import TIME
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.joins import Joiner
     from redbroker.streams.records import Headers, Row
-    from redbroker.streams.serdes import Serde
-    from redbroker.streams.view import Rows
+    from redbroker.streams.stores.view import Rows
+    from redbroker.streams.values.serdes import Serde
 
 __all__ = ["DelayedLookup"]
 

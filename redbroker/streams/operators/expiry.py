@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
-from redbroker.streams.store import TIME
+from redbroker.streams.stores.store import TIME
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
-    from redbroker.streams.serdes import Serde
+    from redbroker.streams.values.serdes import Serde
 
 __all__ = ["Expiring"]
 

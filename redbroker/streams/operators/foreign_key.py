@@ -23,18 +23,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
+from redbroker.base.types import TopicPartition
 from redbroker.streams.operator import Operator
 from redbroker.streams.operators.sink import Sink
 from redbroker.streams.records import Records
-from redbroker.streams.serdes import Serde
-from redbroker.types import TopicPartition
+from redbroker.streams.values.serdes import Serde
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.operators.table_join import RowJoiner
     from redbroker.streams.records import Headers
-    from redbroker.streams.references import Reference
-    from redbroker.streams.view import View
+    from redbroker.streams.stores.references import Reference
+    from redbroker.streams.stores.view import View
 
 __all__ = ["SUBSCRIPTION", "Referenced", "ResponseSink", "Responses", "response_serde", "subscriber"]
 

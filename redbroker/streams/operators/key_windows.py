@@ -16,19 +16,19 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from redbroker.streams.key_window import END, NEXT, KeyWindow, read_windows, write_windows
 from redbroker.streams.operator import Operator
 from redbroker.streams.operators.late import LateRecords
 from redbroker.streams.records import Records
-from redbroker.streams.store import Store
-from redbroker.streams.view import Valued, View
-from redbroker.streams.windowed_key import WindowedKey
+from redbroker.streams.stores.key_window import END, NEXT, KeyWindow, read_windows, write_windows
+from redbroker.streams.stores.store import Store
+from redbroker.streams.stores.view import Valued, View
+from redbroker.streams.values.windowed_key import WindowedKey
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.operators.aggregation import Aggregation
     from redbroker.streams.records import Row
-    from redbroker.streams.serdes import Serde
+    from redbroker.streams.values.serdes import Serde
 
 __all__ = ["Change", "KeyWindowView", "KeyWindows"]
 

@@ -14,8 +14,8 @@ from redbroker.streams.records import Records
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.records import Headers, Row
-    from redbroker.streams.serdes import Serde
-    from redbroker.streams.timers import Timers
+    from redbroker.streams.stores.timers import Timers
+    from redbroker.streams.values.serdes import Serde
 
 __all__ = ["KeyContext", "Process"]
 

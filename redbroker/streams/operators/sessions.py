@@ -5,8 +5,8 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Any
 
-from redbroker.streams.key_window import END, START, KeyWindow
 from redbroker.streams.operators.key_windows import Change, KeyWindows
+from redbroker.streams.stores.key_window import END, START, KeyWindow
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext

@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from redbroker.engine.cluster.topic import check_name
+from redbroker.base.errors import KafkaError
+from redbroker.engine.metadata.topic import check_name
 from redbroker.engine.streams.stored_task import StateError
-from redbroker.errors import KafkaError
-from redbroker.streams.any_value import with_content_types
 from redbroker.streams.operator import Operator
-from redbroker.streams.serdes import SchemaSerde
 from redbroker.streams.stream_time import with_time
-from redbroker.streams.windowed_key import WindowedSerde, key_of
+from redbroker.streams.values.any_value import with_content_types
+from redbroker.streams.values.serdes import SchemaSerde
+from redbroker.streams.values.windowed_key import WindowedSerde, key_of
 
 if TYPE_CHECKING:
+    from redbroker.base.types import TopicPartition
     from redbroker.streams.context import TaskContext
     from redbroker.streams.records import Records
-    from redbroker.streams.serdes import Serde
-    from redbroker.types import TopicPartition
+    from redbroker.streams.values.serdes import Serde
 
 __all__ = ["Sink", "SinkByRecord"]
 

@@ -21,14 +21,14 @@ from typing import TYPE_CHECKING, Any
 from redbroker.streams.functions import CONSTANT
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
-from redbroker.streams.store import TIME
+from redbroker.streams.stores.store import TIME
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.joins import How, JoinWindow
     from redbroker.streams.records import Row
-    from redbroker.streams.serdes import Serde
-    from redbroker.streams.window_store import Window, WindowStore
+    from redbroker.streams.stores.window_store import Window, WindowStore
+    from redbroker.streams.values.serdes import Serde
 
 __all__ = ["StreamJoin"]
 

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
-from redbroker.streams.serdes import Serde
-from redbroker.streams.store import TIME
+from redbroker.streams.stores.store import TIME
+from redbroker.streams.values.serdes import Serde
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from redbroker.streams.functions import call_each, own_copy
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
-from redbroker.streams.view import Valued, View
+from redbroker.streams.stores.view import Valued, View
 
 __all__ = ["JoinedView", "RowJoiner", "TableJoin"]
 

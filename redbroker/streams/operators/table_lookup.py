@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.joins import Joiner
     from redbroker.streams.records import Records
-    from redbroker.streams.view import Rows
+    from redbroker.streams.stores.view import Rows
 
 __all__ = ["TableLookup"]
 

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 from redbroker.streams.operator import Operator
 from redbroker.streams.operators.late import LateRecords
 from redbroker.streams.records import Records
-from redbroker.streams.store import TIME
-from redbroker.streams.windowed_key import WindowedKey
+from redbroker.streams.stores.store import TIME
+from redbroker.streams.values.windowed_key import WindowedKey
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.operators.aggregation import Aggregation
-    from redbroker.streams.window_store import Window
+    from redbroker.streams.stores.window_store import Window
     from redbroker.streams.windows import TimeWindows
 
 Opened = dict[int, tuple["Window", list[int]]]

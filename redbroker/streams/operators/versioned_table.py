@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
-from redbroker.streams.store import TIME
-from redbroker.streams.view import StoredView
+from redbroker.streams.stores.store import TIME
+from redbroker.streams.stores.view import StoredView
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
-    from redbroker.streams.serdes import Serde
+    from redbroker.streams.values.serdes import Serde
 
 __all__ = ["VersionedTable", "VersionedView"]
 

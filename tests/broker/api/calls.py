@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import produce
-from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker, only
 
 Data, Part = produce.API.request.struct("topic_data"), produce.API.request.struct("topic_data.partition_data")

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import describe_client_quotas
 from redbroker.broker.api.alter_client_quotas import API
-from redbroker.errors import ErrorCode
 from redbroker.security.quotas import CONNECTIONS, CONSUMER_BYTES, PRODUCER_BYTES, QuotaEntity, unpack_quotas
 from tests.support.worker import DirectWorker
 

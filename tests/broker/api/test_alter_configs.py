@@ -7,10 +7,10 @@ from typing import Any
 import orjson
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import describe_configs
 from redbroker.broker.api.alter_configs import API
 from redbroker.engine.keys import MetaKeys
-from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker, only
 
 RESOURCE = API.request.struct("resources")

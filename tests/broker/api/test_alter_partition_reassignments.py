@@ -5,9 +5,9 @@ from __future__ import annotations
 from itertools import permutations
 from typing import Any
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import metadata
 from redbroker.broker.api.alter_partition_reassignments import API, MESSAGES_MAX
-from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker, only
 
 Wanted = API.request.struct("topics.partitions")

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import describe_log_dirs
 from redbroker.broker.api.alter_replica_log_dirs import API
-from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker, only
 
 

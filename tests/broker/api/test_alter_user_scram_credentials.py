@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 from typing import Any
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.alter_user_scram_credentials import API
-from redbroker.errors import ErrorCode
 from redbroker.security.scram import Mechanism, matches
 from redbroker.security.users import find, users_of
 from tests.support.logins import set_password

@@ -12,8 +12,8 @@ from redbroker.broker.api import APIS, api_versions, load
 from redbroker.broker.dispatch import read_request, respond
 from redbroker.broker.server import Server
 from redbroker.broker.session import Session
-from redbroker.config import Settings
 from redbroker.engine.keys import MetaKeys
+from redbroker.settings.config import Settings
 from redbroker.wire import schema
 from tests.support.raw import RawEngine
 from tests.support.servers import Server as Redis

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.consumer_group_describe import API as DESCRIBE
 from redbroker.broker.api.consumer_group_heartbeat import API
-from redbroker.errors import ErrorCode
 from redbroker.machines.classic_group import JoinGroup, Leave, LeaveGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from tests.broker.api.calls import assigned

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.create_partitions import API
-from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker
 
 WANTED = API.request.struct("topics")

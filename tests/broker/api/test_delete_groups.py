@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import list_groups
 from redbroker.broker.api.delete_groups import API
 from redbroker.engine.groups.offsets import Commit
-from redbroker.errors import ErrorCode
 from redbroker.machines.share_group import ShareHeartbeat
 from tests.support.memberships import joined
 from tests.support.worker import DirectWorker, only

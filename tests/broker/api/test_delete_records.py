@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.delete_records import API
-from redbroker.engine.cluster.topic import Topic
-from redbroker.errors import ErrorCode
+from redbroker.engine.metadata.topic import Topic
 from tests.broker.api.calls import put
 from tests.support.worker import DirectWorker, a_batch
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import create_acls, delete_acls, describe_acls
-from redbroker.errors import ErrorCode
 from redbroker.security.acls import AclBinding
 from tests.support.worker import DirectWorker
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.describe_client_quotas import ANY, API, DEFAULT, EXACT
-from redbroker.errors import ErrorCode
 from redbroker.security.quotas import CONNECTIONS, PRODUCER_BYTES, QuotaEntity, names_of, pack_quotas
 from tests.support.worker import DirectWorker
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.describe_cluster import API
-from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker, only
 
 BROKERS, CONTROLLERS = 1, 2

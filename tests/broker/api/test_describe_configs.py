@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.describe_configs import API
-from redbroker.errors import ErrorCode
-from redbroker.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
+from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
 from tests.support.errors import error_of
 from tests.support.worker import DirectWorker, only
 

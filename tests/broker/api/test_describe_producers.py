@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import describe_producers
-from redbroker.errors import ErrorCode
 from tests.broker.api.calls import put
 from tests.support.worker import DirectWorker, a_batch, only
 

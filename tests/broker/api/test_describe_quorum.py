@@ -7,10 +7,10 @@ from typing import Any
 
 import anyio
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.describe_quorum import API
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.errors import ErrorCode
+from redbroker.settings.config import Settings
 from tests.support.quorum import Quorum
 from tests.support.servers import Server
 from tests.support.worker import DirectWorker, only

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import metadata
 from redbroker.broker.api.describe_topic_partitions import API
-from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker, only
 
 WANTED = API.request.struct("topics")

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.describe_user_scram_credentials import API
-from redbroker.errors import ErrorCode
 from redbroker.security.scram import Mechanism
 from tests.support.logins import set_password
 from tests.support.worker import DirectWorker

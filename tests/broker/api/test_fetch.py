@@ -10,13 +10,13 @@ from typing import Any
 import anyio
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.broker.api import metadata
 from redbroker.broker.api.fetch import API
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log import reading
 from redbroker.engine.log.log import Append
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
+from redbroker.engine.metadata.topic import Topic
 from redbroker.wire import schema
 from redbroker.wire.records import read_header
 from redbroker.wire.schema import NULL_UUID

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.find_coordinator import API
-from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker
 
 SHARE_KEY = "my:group:AAAAAAAAAAAAAAAAAAAAAA:0"

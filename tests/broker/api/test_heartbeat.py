@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from redbroker.errors import ErrorCode
+from redbroker.base.errors import ErrorCode
 from tests.support.memberships import joined
 from tests.support.worker import DirectWorker
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.incremental_alter_configs import API
-from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker
 
 RESOURCE = API.request.struct("resources")

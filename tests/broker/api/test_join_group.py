@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.join_group import API
 from redbroker.broker.server import serving
-from redbroker.config import Settings
-from redbroker.errors import ErrorCode
+from redbroker.settings.config import Settings
 from tests.support.memberships import Membership, all_joined, joined
 from tests.support.raw import API_VERSIONS, connected
 from tests.support.worker import DirectWorker

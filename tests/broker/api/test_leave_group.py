@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.consumer_group_heartbeat import API as HEARTBEAT
 from redbroker.broker.api.leave_group import API
-from redbroker.errors import ErrorCode
 from tests.support.memberships import all_joined, joined
 from tests.support.worker import DirectWorker
 

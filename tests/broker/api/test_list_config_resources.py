@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.list_config_resources import API
-from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker
 
 TOPIC, BROKER, LOGGER, METRICS, GROUP = 2, 4, 8, 16, 32

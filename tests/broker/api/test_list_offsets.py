@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.list_offsets import API
-from redbroker.errors import ErrorCode
 from tests.broker.api.calls import put
 from tests.support.servers import Server
 from tests.support.tiered import TIERED, copy, tiered_engine

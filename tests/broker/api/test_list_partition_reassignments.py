@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.list_partition_reassignments import API
-from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker
 
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import describe_transactions, list_transactions
-from redbroker.errors import ErrorCode, KafkaError
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api.metadata import API
 from redbroker.broker.dispatch import read_request, respond
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.settings.config import Settings
 from redbroker.wire.schema import NULL_UUID
 from tests.support.servers import Server
 from tests.support.worker import DirectWorker, only, request_frame, response_of

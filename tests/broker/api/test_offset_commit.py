@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
+from redbroker.base.types import TopicPartition
 from redbroker.broker.api import offset_fetch
 from redbroker.broker.api.offset_commit import API
-from redbroker.errors import ErrorCode
-from redbroker.types import TopicPartition
 from tests.support.memberships import Membership, all_joined, joined
 from tests.support.worker import DirectWorker
 

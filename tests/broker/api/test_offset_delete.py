@@ -6,10 +6,10 @@ import struct
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
+from redbroker.base.types import TopicPartition
 from redbroker.broker.api.offset_delete import API
 from redbroker.engine.groups.offsets import Commit
-from redbroker.errors import ErrorCode
-from redbroker.types import TopicPartition
 from tests.support.memberships import joined
 from tests.support.worker import DirectWorker
 

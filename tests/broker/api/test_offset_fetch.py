@@ -6,9 +6,9 @@ import uuid
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.offset_fetch import API
 from redbroker.engine.groups.offsets import Commit
-from redbroker.errors import ErrorCode
 from tests.support.memberships import joined
 from tests.support.worker import DirectWorker
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.offset_for_leader_epoch import API
-from redbroker.errors import ErrorCode
 from tests.broker.api.calls import put
 from tests.support.worker import DirectWorker, a_batch, only
 

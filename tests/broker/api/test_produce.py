@@ -13,14 +13,14 @@ import anyio.lowlevel
 import pytest
 from fastcrc import crc32
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import create_topics, produce
 from redbroker.broker.api.produce import API
 from redbroker.broker.session import CloseConnection
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append, Read
-from redbroker.errors import ErrorCode
+from redbroker.engine.metadata.topic import Topic
+from redbroker.settings.config import Settings
 from redbroker.wire.records import iter_records, read_header, with_append_time, with_max_timestamp
 from redbroker.wire.schema import NULL_UUID
 from tests.support.failures import paused

@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import share_acknowledge, share_fetch, share_group_heartbeat
 from redbroker.broker.session import Session
 from redbroker.broker.state.connection_state import ConnectionState
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.reader import ShareReader
 from redbroker.engine.shares.shares import ShareLimits
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.settings.config import Settings
 from redbroker.wire.records import read_headers
 from tests.support.servers import Server
 from tests.support.signs import still_waits

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.list_groups import API as LIST
 from redbroker.broker.api.share_group_describe import API as DESCRIBE
 from redbroker.broker.api.share_group_heartbeat import API
-from redbroker.engine.cluster.rendezvous import Worker
 from redbroker.engine.groups.offsets import Commit
-from redbroker.errors import ErrorCode
+from redbroker.engine.metadata.rendezvous import Worker
 from redbroker.machines.share_group import ShareHeartbeat
 from tests.broker.api.calls import assigned
 from tests.support.worker import DirectWorker, only

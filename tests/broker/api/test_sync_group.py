@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.sync_group import API
-from redbroker.errors import ErrorCode
 from tests.support.memberships import Membership, joined
 from tests.support.signs import still_waits
 from tests.support.worker import DirectWorker

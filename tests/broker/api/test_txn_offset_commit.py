@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import txn_offset_commit
-from redbroker.errors import ErrorCode
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker, only
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import api_versions
 from redbroker.broker.api.update_features import API, SAFE_DOWNGRADE, UNSAFE_DOWNGRADE, UPGRADE
-from redbroker.errors import ErrorCode
 from tests.support.worker import DirectWorker
 
 

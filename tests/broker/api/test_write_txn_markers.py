@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import write_txn_markers
 from redbroker.broker.authorizer import Authorizer, Right
 from redbroker.broker.session import Session
-from redbroker.errors import ErrorCode
 from tests.support.requests import error_codes
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker

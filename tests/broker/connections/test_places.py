@@ -14,8 +14,8 @@ from redbroker.broker.api import metadata
 from redbroker.broker.connections.places import Places
 from redbroker.broker.server import Server
 from redbroker.broker.session import Session
-from redbroker.config import Settings
 from redbroker.metrics import Metrics
+from redbroker.settings.config import Settings
 from tests.support.logins import PASSWORD, LoginClient, login_client, login_required, set_password
 from tests.support.raw import DELAYED_KEY, ECHO_KEY, Stage, connected, request, serving_raw
 from tests.support.waiting import until

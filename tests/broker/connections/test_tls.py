@@ -21,9 +21,9 @@ from redbroker.broker.connections import handshakes
 from redbroker.broker.connections.tls import Certificates, covers
 from redbroker.broker.listeners import listeners_of
 from redbroker.broker.server import Server
-from redbroker.config import Settings, SettingsError
 from redbroker.metrics import Metrics
-from redbroker.pem import read_certificates
+from redbroker.settings.config import Settings, SettingsError
+from redbroker.settings.pem import read_certificates
 from tests.support.certificates import Authority, Certificate
 from tests.support.raw import API_VERSIONS, Client, serving_raw, trusting
 from tests.support.waiting import until

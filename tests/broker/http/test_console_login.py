@@ -18,8 +18,8 @@ from starlette.responses import PlainTextResponse
 from redbroker.broker.listeners import console_mode
 from redbroker.broker.logins.passwords import FAILURE_S
 from redbroker.broker.server import Server, serving
-from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.settings.config import Settings
 from tests.broker.http.calls import port_of
 from tests.support.certificates import Authority
 from tests.support.logins import PASSWORD, set_password

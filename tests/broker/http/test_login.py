@@ -20,7 +20,7 @@ from redbroker.broker.http.login import PROBES, matches
 from redbroker.broker.http.server import HttpServer
 from redbroker.broker.logins.passwords import FAILURE_S
 from redbroker.broker.server import Server
-from redbroker.config import SettingsError
+from redbroker.settings.config import SettingsError
 from tests.broker.http.calls import port_of, response_to
 from tests.support.certificates import Authority
 from tests.support.raw import serving_raw

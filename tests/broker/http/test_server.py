@@ -14,7 +14,7 @@ import orjson
 import pytest
 
 from redbroker.broker.server import Server
-from redbroker.config import SettingsError
+from redbroker.settings.config import SettingsError
 from tests.broker.http.calls import port_of, response_to
 from tests.support.certificates import Authority, Certificate
 from tests.support.programs import run_program

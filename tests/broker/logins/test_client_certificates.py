@@ -10,7 +10,7 @@ import pytest
 
 from redbroker.broker.server import Server
 from redbroker.broker.session import ANONYMOUS
-from redbroker.config import SettingsError
+from redbroker.settings.config import SettingsError
 from tests.support.certificates import Authority, Certificate
 from tests.support.raw import API_VERSIONS, Client, serving_raw, trusting
 from tests.support.waiting import until

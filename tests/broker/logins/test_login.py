@@ -14,12 +14,12 @@ from typing import Any
 import orjson
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import APIS, Api, api_versions, fetch, metadata, produce, sasl_authenticate
 from redbroker.broker.logins.login import FAILED
 from redbroker.broker.logins.sasl import jwks
 from redbroker.broker.server import Server
 from redbroker.engine import Engine
-from redbroker.errors import ErrorCode
 from redbroker.security.scram import Mechanism, ScramCredential, derive
 from tests.support.logins import PASSWORD, LoginClient, login_client, login_required, scram_final, set_password
 from tests.support.raw import framed

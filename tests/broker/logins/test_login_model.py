@@ -9,15 +9,15 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.audit import Audit
 from redbroker.broker.listeners import parse_listener
 from redbroker.broker.logins import login as login_module
 from redbroker.broker.logins.login import Login, Logins
 from redbroker.broker.session import Session
-from redbroker.config import Settings
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.security.scram import Mechanism, derive
 from redbroker.security.users import field_of
+from redbroker.settings.config import Settings
 from tests.support.logins import PASSWORD, scram_final
 from tests.support.raw import RawSecurity
 

@@ -17,7 +17,6 @@ from prometheus_client.parser import text_string_to_metric_families
 from redbroker.broker.metrics.exporter import different
 from redbroker.broker.server import Server as Worker
 from redbroker.broker.server import serving
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append
@@ -25,6 +24,7 @@ from redbroker.engine.redis.inspection import check_memory
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.transactions import maintenance
 from redbroker.machines.share_group import ShareHeartbeat
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.engine.shares.members import GROUP, SETTINGS, Member
 from tests.support.failures import paused

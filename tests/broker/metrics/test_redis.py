@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from redbroker.broker.metrics.redis import replica_offsets, write_masters
-from redbroker.engine.cluster.status import MasterStatus
+from redbroker.engine.health.status import MasterStatus
 from redbroker.metrics import Text
 
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.server import serving
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.settings.config import Settings
 from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, copy, put, read_all
 

@@ -12,21 +12,21 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import fetch
 from redbroker.broker.connections import connection
 from redbroker.broker.repeated.fetch import Following, follow
 from redbroker.broker.requests.topic_lookup import UNKNOWN
 from redbroker.broker.server import Server, serving
 from redbroker.broker.state.fetch_sessions import WantedPartition
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.log import following as follower
 from redbroker.engine.log import reading
 from redbroker.engine.log.appends import Appends
 from redbroker.engine.log.log import Append
-from redbroker.errors import ErrorCode
 from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
 from redbroker.security.quotas import CONSUMER_BYTES, DEFAULT, QuotaEntity, pack_quotas
+from redbroker.settings.config import Settings
 from redbroker.wire.schema import NULL_UUID
 from tests.support.signs import still_waits
 from tests.support.transactions import TransactionalProducer

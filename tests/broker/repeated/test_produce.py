@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import metadata, produce
 from redbroker.broker.repeated.produce import RepeatedProduce
 from redbroker.broker.server import Server, serving
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
-from redbroker.errors import ErrorCode
+from redbroker.engine.metadata.topic import Topic
 from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
+from redbroker.settings.config import Settings
 from redbroker.wire.primitives import to_uvarint
 from redbroker.wire.repeated import compiled
 from redbroker.wire.schema import NULL_UUID

@@ -5,8 +5,8 @@ from __future__ import annotations
 import anyio
 import anyio.lowlevel
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.requests.admin import PARALLEL_MAX, for_each, repeated, short_message
-from redbroker.errors import ErrorCode, KafkaError
 
 
 async def test_results_are_in_the_order_of_the_items() -> None:

@@ -20,8 +20,8 @@ from confluent_kafka.admin import (
 from redbroker.broker.api import describe_configs
 from redbroker.broker.requests.config_resources import log_dir
 from redbroker.broker.server import serving
-from redbroker.config import Settings
 from redbroker.engine import Engine
+from redbroker.settings.config import Settings
 from tests.support.worker import DirectWorker, only
 
 

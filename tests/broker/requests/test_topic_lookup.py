@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.authorizer import Right
 from redbroker.broker.requests.topic_lookup import find_topics
-from redbroker.engine.cluster.topic import Topic
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.topic import Topic
 
 
 class Topics:

@@ -8,10 +8,10 @@ from typing import Any
 import anyio
 from anyio import to_thread
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import describe_configs, describe_topic_partitions, metadata, produce
 from redbroker.broker.requests.config_resources import ConfigResourceType
 from redbroker.broker.state.copies import COPY_IDS
-from redbroker.errors import ErrorCode
 from tests.support.quorum import Quorum
 from tests.support.servers import Server
 from tests.support.worker import DirectWorker, a_batch, only

@@ -12,9 +12,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
+from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import fetch
 from redbroker.broker.state.fetch_sessions import EPOCH_MAX, FetchSessions
-from redbroker.errors import ErrorCode
 
 Request = fetch.API.Request
 Topic, Partition = fetch.API.request.struct("topics"), fetch.API.request.struct("topics.partitions")

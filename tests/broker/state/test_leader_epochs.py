@@ -10,10 +10,10 @@ import anyio
 import anyio.lowlevel
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.state import leader_epochs
 from redbroker.broker.state.leader_epochs import UNKNOWN, LeaderEpochs, check_leader_epoch
-from redbroker.engine.cluster.topic import Topic
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.topic import Topic
 
 
 class Log:

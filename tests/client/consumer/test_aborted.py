@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from redbroker.client.app.testing import MemoryConnection
+from redbroker.app.testing.app_test import MemoryConnection
 from redbroker.client.clock import ManualClock
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.aborted import hide_aborted

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
+from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.assignment import Assignment
 from redbroker.client.consumer.config import ConsumerConfig, RebalanceListener
 from redbroker.client.consumer.fetch_buffer import FetchBuffer
 from redbroker.client.consumer.partition_state import PartitionState
-from redbroker.errors import ErrorCode
-from redbroker.types import TopicPartition
 from tests.support.errors import raises_code
 from tests.support.reading import FIRST, reader
 from tests.support.waiting import until

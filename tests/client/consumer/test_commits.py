@@ -11,14 +11,14 @@ from unittest import mock
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.client.producer.producer import Producer
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import Commit
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.reconciliation import LEAVE
-from redbroker.types import TopicPartition
 from tests.support.errors import raises_code
 from tests.support.reading import FIRST, orders, reader, values
 from tests.support.signs import until_called

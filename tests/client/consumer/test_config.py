@@ -6,7 +6,7 @@ import pytest
 
 from redbroker.client.config import configure
 from redbroker.client.consumer.config import ConsumerConfig
-from redbroker.config import SettingsError
+from redbroker.settings.config import SettingsError
 
 
 def config(policy: str) -> ConsumerConfig:

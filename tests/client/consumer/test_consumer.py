@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.consumer import CLOSED, Consumer, RebalanceListener
 from redbroker.client.consumer.partition_state import LogTruncatedError
-from redbroker.config import SettingsError
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.reconciliation import LEAVE
-from redbroker.types import TopicPartition
+from redbroker.settings.config import SettingsError
 from tests.support.clusters import Cluster
 from tests.support.errors import raises_code
 from tests.support.reading import FIRST, append, orders, reader, values

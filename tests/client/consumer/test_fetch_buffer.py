@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.consumer.fetch_buffer import DECODED_RECORDS, FetchBuffer, decode
 from redbroker.client.consumer.partition_state import PartitionState
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.log.log import StoredBatch
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
 from redbroker.wire.records import Record, build_batch, read_header
 
 P0 = TopicPartition("orders", 0)

@@ -12,14 +12,14 @@ from unittest import mock
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.consumer.fetcher import Fetcher
 from redbroker.client.consumer.partition_state import PartitionState
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Log
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
 from tests.support.reading import FIRST, append, orders, reader, values
 from tests.support.slow_storage import SlowStorage
 from tests.support.transactions import begun

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.consumer.fetch_buffer import FetchBuffer
 from redbroker.client.consumer.health import Health, health_of, lag_s
 from redbroker.client.consumer.partition_state import PartitionState
 from redbroker.engine.log.log import StoredBatch
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
 from redbroker.wire.records import Record, build_batch
 
 TROUBLE = KafkaError(ErrorCode.NOT_COORDINATOR, "trouble")

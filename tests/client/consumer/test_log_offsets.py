@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
+from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
-from redbroker.errors import ErrorCode
-from redbroker.types import TopicPartition
 from tests.support.errors import raises_code
 from tests.support.reading import FIRST, append, orders, reader
 

@@ -12,14 +12,14 @@ from uuid import uuid4
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
+from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.client.consumer import membership
 from redbroker.client.consumer.consumer import Consumer, RebalanceListener
-from redbroker.errors import ErrorCode
 from redbroker.machines.assignors import NONE
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.reconciliation import LEAVE_STATIC
-from redbroker.types import TopicPartition
 from tests.support.errors import raises_code
 from tests.support.reading import FIRST, append, orders, reader, values
 from tests.support.servers import Server

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from redbroker.base.errors import ErrorCode
+from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.partition_state import EARLIEST, LogTruncatedError, PartitionState, not_assigned
 from redbroker.engine.log.log import Bounds, StoredBatch
-from redbroker.errors import ErrorCode
-from redbroker.types import TopicPartition
 
 P0 = TopicPartition("orders", 0)
 

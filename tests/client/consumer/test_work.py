@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import KafkaError
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.transactions import MemberTransactions
 from redbroker.client.errors import DeliveryError, Fenced, SerializationError
 from redbroker.client.producer.producer import Producer
 from redbroker.engine.keys import GroupKeys
-from redbroker.errors import KafkaError
 from tests.support.reading import FIRST, append, committed, orders, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.errors import DeliveryError
 from redbroker.client.producer.delivery import BatchResult, Delivery
-from redbroker.errors import ErrorCode, KafkaError
 
 TIMED_OUT = KafkaError(ErrorCode.REQUEST_TIMED_OUT, "no reply")
 

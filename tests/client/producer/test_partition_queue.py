@@ -11,15 +11,15 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.clock import Clock
 from redbroker.client.errors import DeliveryError
 from redbroker.client.producer.buffer_pool import BufferPool
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.appends import Appended
 from redbroker.engine.log.log import Append
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.topic import Topic
 from redbroker.wire.records import iter_records
 
 TOPIC = Topic("orders", UUID(int=1), 1)

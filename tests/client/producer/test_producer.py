@@ -13,15 +13,15 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.client.errors import BufferFullError, DeliveryError, SerializationError
 from redbroker.client.producer.delivery import Delivery
 from redbroker.client.producer.partitioning import STICK_BYTES
 from redbroker.client.producer.producer import Producer
-from redbroker.config import SettingsError
 from redbroker.engine.slots import key_slot
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
+from redbroker.settings.config import SettingsError
 from redbroker.wire.compression import CODECS
 from redbroker.wire.partitioner import partition_of
 from redbroker.wire.records import Record, iter_records, read_header

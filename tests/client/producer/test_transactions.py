@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.connection import Connection
 from redbroker.client.errors import Aborted, DeliveryError, Fenced
 from redbroker.client.producer.producer import Producer
-from redbroker.errors import ErrorCode, KafkaError
 from tests.support.errors import raises_code
 from tests.support.reading import reader
 from tests.support.servers import Server

@@ -12,7 +12,7 @@ from typing import Any
 from google.protobuf import json_format
 
 from redbroker import Avro, ConsumerRecord, Protobuf
-from redbroker.client.app.topic_schema import TopicSchema
+from redbroker.app.values.topic_schema import TopicSchema
 from redbroker.schemas.registry import Registry
 from tests.clients.schemas import avro_cases, protobuf_cases
 from tests.support import kafka_jars

@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from redbroker.errors import ErrorCode
+from redbroker.base.errors import ErrorCode
 from redbroker.wire.records import Record, build_batch
 from tests.support.requests import error_codes
 from tests.support.wire_client import WireClient

@@ -8,13 +8,13 @@ from typing import Any
 import orjson
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.group_types import PackedMembers, pack, step, unpack
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.classic_group import ClassicGroup, Heartbeat, JoinGroup, Leave, LeaveGroup
 from redbroker.machines.consumer_group import ConsumerGroup, ConsumerHeartbeat
 from redbroker.machines.group import Group, GroupContext, Refresh
 from redbroker.machines.share_group import ShareGroup, ShareHeartbeat
+from redbroker.settings.config import Settings
 from redbroker.wire.consumer_protocol import read_assignment, read_subscription, write_assignment
 
 CONTEXT = GroupContext({}, read_subscription, read_assignment, write_assignment)

@@ -13,19 +13,19 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.groups.groups import RECHECK_S
 from redbroker.engine.groups.maintenance import Maintenance
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.transactions.members import abort_of_members
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.assignors import NONE
 from redbroker.machines.classic_group import ClassicGroup, Heartbeat, JoinGroupResponse, Leave, LeaveGroup, SyncGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.group import Delayed
 from redbroker.machines.reconciliation import LEAVE_STATIC
 from redbroker.machines.share_group import ShareHeartbeat
+from redbroker.settings.config import Settings
 from tests.support.engines import engine_on
 from tests.support.errors import error_of
 from tests.support.failures import configured

@@ -6,13 +6,13 @@ import time
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
 from redbroker.engine.groups.lag import GroupLag
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
+from redbroker.settings.config import Settings
 from tests.support.errors import code_of
 from tests.support.failures import paused
 from tests.support.log_transactions import LogWriter

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
 from redbroker.engine.groups.maintenance import Maintenance
 from redbroker.engine.groups.offsets import NO_COMMIT, Commit, Committed
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.classic_group import Leave, LeaveGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
-from redbroker.types import TopicPartition
 from tests.support.engines import engine_on
 from tests.support.errors import error_of
 from tests.support.members import Member

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import UNSTABLE, Commit
-from redbroker.types import TopicPartition
 from tests.support.engines import either_engine
 from tests.support.transactions import TransactionalProducer
 

@@ -7,14 +7,14 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.lag import GroupLag, Lag
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.share_group import ShareGroup, ShareHeartbeat
-from redbroker.types import TopicPartition
 from tests.engine.shares.members import GROUP, SETTINGS, Member
 from tests.support.engines import either_engine
 from tests.support.errors import raises_code

@@ -12,17 +12,17 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from redbroker.config import Settings
-from redbroker.engine.cluster.topic import Topic
+from redbroker.base.errors import KafkaError
 from redbroker.engine.janitor.compaction import Compaction, digest
 from redbroker.engine.janitor.stats import JanitorStats
 from redbroker.engine.log import reading
 from redbroker.engine.log.log import Append, Log, Read, ReadResult
 from redbroker.engine.log.partition import Partition
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.announcements import RedisAnnouncements
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.scripts import script
-from redbroker.errors import KafkaError
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
 from tests.support.log_transactions import LogWriter, read_committed
 from tests.support.storages import on_masters

@@ -6,11 +6,11 @@ import asyncio
 import time
 from typing import Any
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.slots import key_slot
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.clusters import a_cluster
 from tests.support.waiting import until

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.janitor.retention import STEP_BYTES, STEP_ENTRIES
 from redbroker.engine.log.log import Append
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.tier.objects import LogObject
-from redbroker.errors import KafkaError
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support import tiered
 from tests.support.storages import on_masters

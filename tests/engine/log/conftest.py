@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Log
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.storage import RedisStorage
 from tests.engine.log.logs import a_topic, log_on
 

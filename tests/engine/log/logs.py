@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from redbroker.engine.cluster.topic import Topic
+from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import Append, Appended, Log, Read
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.announcements import RedisAnnouncements
 from redbroker.engine.redis.storage import RedisStorage
-from redbroker.errors import KafkaError
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server
 from tests.support.storages import opened

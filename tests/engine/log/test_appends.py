@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
-from redbroker.engine.cluster.topic import Topic
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log import appends
 from redbroker.engine.log.log import Append, Appended, Log
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.storage import RedisStorage
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.settings.config import Settings
 from tests.engine.log.logs import a_batch, get, log_at, log_on, put
 from tests.support.clusters import a_master
 from tests.support.servers import Server, started, wait_until

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from redbroker.engine.cluster.topic import Topic
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Log, Read, ReadResult, values
 from redbroker.engine.log.partition import LogState, Partition
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.slots import key_slot
-from redbroker.errors import ErrorCode, KafkaError
 from tests.engine.log.logs import a_batch, a_topic, calls, get, log_at, log_on, put
 from tests.support.clusters import Cluster
 from tests.support.errors import code_of

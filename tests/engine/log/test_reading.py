@@ -18,16 +18,16 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log import reading
 from redbroker.engine.log.log import Append, Appended, EpochEnd, Log, Read, ReadResult
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.announcements import RedisAnnouncements
 from redbroker.engine.redis.storage import RedisStorage
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
+from redbroker.settings.config import Settings
 from redbroker.wire.records import EPOCH_END, Record, build_batch, count_records, read_header
 from tests.support.errors import code_of
 from tests.support.log_transactions import LogWriter, batches_of

@@ -14,15 +14,15 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from redbroker.config import Settings
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.janitor import aborted
 from redbroker.engine.janitor.compaction import Compaction
 from redbroker.engine.janitor.stats import JanitorStats
 from redbroker.engine.log import reading
 from redbroker.engine.log.log import Append, Appended, Bounds, Log
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.announcements import RedisAnnouncements
 from redbroker.engine.redis.storage import RedisStorage
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.log_transactions import LogWriter, read_committed
 from tests.support.truncation import start_epoch

@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.clock import ManualClock
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.memory.server import MemoryServer
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.settings.config import Settings
 from tests.support.storages import make_script
 from tests.support.waiting import until
 

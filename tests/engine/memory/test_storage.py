@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.offsets import NO_COMMIT, Commit
 from redbroker.engine.log.log import Append
-from redbroker.errors import ErrorCode
+from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.share_group import ShareHeartbeat
-from redbroker.types import TopicPartition
 from redbroker.wire.records import Record, build_batch
 from tests.support.engines import either_engine, read_partition
 from tests.support.errors import code_of, error_of

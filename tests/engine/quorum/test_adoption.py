@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from redbroker import Consumer, Producer
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
 from redbroker.engine.quorum.adoption import adopt, finish
 from redbroker.engine.quorum.reign import VoterConnections
 from redbroker.engine.redis.target import Access
 from redbroker.engine.slots import key_slot
 from redbroker.engine.storage import StorageError
-from redbroker.errors import KafkaError
+from redbroker.settings.config import Settings
 from tests.support.clusters import a_cluster, a_master, a_sentinel
 from tests.support.command import command
 from tests.support.quorum import Quorum, Voter

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.creation import create
 from redbroker.engine.storage import StorageError
+from redbroker.settings.config import Settings
 from tests.support.clusters import a_cluster
 from tests.support.quorum import Voter
 from tests.support.servers import wait_until

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine.quorum import voter_port
 from redbroker.engine.quorum.port_access import PortAccess
 from redbroker.engine.quorum.voter_port import CommandError, VoterPort
 from redbroker.engine.redis.target import Access
 from redbroker.engine.redis.tls import StorageTls
+from redbroker.settings.config import Settings
 from tests.support.background import running
 from tests.support.certificates import Authority
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Appended
-from redbroker.errors import ErrorCode
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server, redis_binary, valkey_binary
 

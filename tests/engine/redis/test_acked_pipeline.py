@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.engine.redis.acked_pipeline import WAIT_SLICE_MS
 from redbroker.engine.redis.pipeline import CHECK_S
 from redbroker.engine.slots import SLOTS, key_slot
-from redbroker.errors import ErrorCode
+from redbroker.settings.config import Settings
 from tests.engine.redis.replicated import BINARIES, stopped
 from tests.support.clusters import a_cluster, a_master
 from tests.support.errors import raises_code

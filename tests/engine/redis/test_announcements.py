@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Mapping
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.announcements import RedisAnnouncements
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.redis.subscriber import Subscriber
@@ -17,7 +17,7 @@ from redbroker.engine.redis.target import Access
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
 from redbroker.engine.storage import Address
-from redbroker.errors import KafkaError
+from redbroker.settings.config import Settings
 from tests.support.clusters import Cluster
 from tests.support.servers import Server
 from tests.support.storages import opened

@@ -6,9 +6,8 @@ import uuid
 
 import pytest
 
-from redbroker.config import Settings
-from redbroker.engine.cluster.durability import Durability
-from redbroker.engine.cluster.topic import Topic
+from redbroker.engine.metadata.durability import Durability
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.checks import (
     Finding,
     check_server,
@@ -17,7 +16,8 @@ from redbroker.engine.redis.checks import (
     reject_risks,
 )
 from redbroker.engine.storage import StorageError
-from redbroker.kafka_configs.values import topic_defaults
+from redbroker.settings.config import Settings
+from redbroker.settings.kafka_configs.values import topic_defaults
 
 GOOD_INFO = {"redis_version": "7.2.4", "connected_slaves": "1", "aof_enabled": "1", "aof_last_write_status": "ok"}
 GOOD_CONFIG = {

@@ -14,8 +14,8 @@ import redis.credentials
 from redis.credentials import CredentialProvider, UsernamePasswordCredentialProvider
 
 from redbroker import Admin, Consumer, Producer, RedBroker
+from redbroker.base.errors import ErrorCode
 from redbroker.client.blocking import Producer as BlockingProducer
-from redbroker.config import Settings, SettingsError
 from redbroker.engine.redis import credentials, login_renewal
 from redbroker.engine.redis.connection import open_connection
 from redbroker.engine.redis.credentials import Credentials
@@ -23,7 +23,7 @@ from redbroker.engine.redis.exposure import accepts_anyone
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.redis.target import parse_target
 from redbroker.engine.storage import Address, StorageError
-from redbroker.errors import ErrorCode
+from redbroker.settings.config import Settings, SettingsError
 from tests.support.clusters import a_master
 from tests.support.servers import Server
 from tests.support.storages import Load, opened

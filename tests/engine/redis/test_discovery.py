@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine.quorum.port_access import PortAccess
 from redbroker.engine.quorum.voter_port import CommandError, VoterPort
 from redbroker.engine.redis import discovery
@@ -19,6 +18,7 @@ from redbroker.engine.redis.target import Access, Target
 from redbroker.engine.storage import Address, StorageError, parse_info
 from redbroker.machines.quorum.state import QuorumState, Shard
 from redbroker.machines.quorum.voter import digest_of
+from redbroker.settings.config import Settings
 from tests.support.background import running
 from tests.support.clusters import SLOTS, Cluster, a_master, a_sentinel
 from tests.support.servers import Server

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine.redis.exposure import accepts_anyone, check_encryption, check_exposure, check_version
 from redbroker.engine.redis.target import Access, parse_target
 from redbroker.engine.redis.tls import StorageTls
 from redbroker.engine.storage import Address
+from redbroker.settings.config import Settings
 from tests.support.command import command
 from tests.support.servers import Server
 from tests.support.storages import opened

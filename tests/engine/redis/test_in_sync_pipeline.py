@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from redbroker.base.errors import KafkaError
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.port_access import PortAccess
 from redbroker.engine.quorum.voter_file import VoterFile
@@ -22,7 +23,6 @@ from redbroker.engine.quorum.voter_server import VoterServer
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.redis.target import Access
 from redbroker.engine.scripts import script
-from redbroker.errors import KafkaError
 from redbroker.machines.quorum.state import QuorumState, Shard
 from tests.engine.log.logs import calls
 from tests.engine.redis.replicated import stopped

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.inspection import inspect
-from redbroker.errors import KafkaError
+from redbroker.settings.config import Settings
 from tests.support.clusters import a_cluster, a_master
 from tests.support.servers import Server
 from tests.support.storages import opened

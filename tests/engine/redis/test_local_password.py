@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine.redis.connection import open_connection
 from redbroker.engine.redis.local_password import ensure_password, password_for, publish, withdraw
 from redbroker.engine.redis.target import Access, parse_target
 from redbroker.engine.storage import Address, StorageError
+from redbroker.settings.config import Settings
 from tests.support.servers import Server
 
 VOTERS = (Address("127.0.0.1", 1), Address("127.0.0.1", 2))

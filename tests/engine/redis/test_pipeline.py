@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
-from redbroker.engine.cluster.topic import Topic
+from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import Append, Appended, Log, Read, ReadResult
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.announcements import RedisAnnouncements
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.slots import key_slot
-from redbroker.errors import KafkaError
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.engine.redis.replicated import stopped
 from tests.support.background import running

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from redbroker.engine.cluster.rejections import REJECTIONS, reason_of
+from redbroker.engine.health.rejections import REJECTIONS, reason_of
 from redbroker.engine.redis.inspection import inspect
 from tests.engine.redis.replicated import BINARIES
 from tests.support.clusters import a_cluster

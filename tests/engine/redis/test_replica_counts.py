@@ -8,11 +8,12 @@ from typing import Any, cast
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
-from redbroker.engine.cluster.durability import Durability
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import GroupKeys, MetaKeys, PartitionKeys
+from redbroker.engine.metadata.durability import Durability
 from redbroker.engine.redis.discovery import discover
 from redbroker.engine.redis.inspection import inspect
 from redbroker.engine.redis.replica_counts import ReplicaCounts
@@ -20,8 +21,7 @@ from redbroker.engine.redis.target import parse_target
 from redbroker.engine.redis.topology import Master, Topology
 from redbroker.engine.slots import SLOTS, key_slot
 from redbroker.engine.storage import Address
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
+from redbroker.settings.config import Settings
 from tests.engine.redis.replicated import BINARIES, NEEDS_REDIS, TOO_FEW, accepted, put, rejected
 from tests.support.clusters import Cluster, a_cluster, a_master, a_sentinel
 from tests.support.servers import Server, redis_binary, valkey_binary, wait_until

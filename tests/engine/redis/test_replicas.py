@@ -10,12 +10,12 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Read
 from redbroker.engine.redis.inspection import inspect
 from redbroker.engine.redis.replicas import count_acked, names_of, non_replicas
-from redbroker.errors import ErrorCode
+from redbroker.settings.config import Settings
 from tests.engine.redis.replicated import BINARIES, TOO_FEW, accepted, put, rejected, stopped
 from tests.support.clusters import a_cluster, a_master, a_sentinel
 from tests.support.engines import read_partition

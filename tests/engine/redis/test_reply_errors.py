@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from redbroker.base.errors import ErrorCode
 from redbroker.engine.redis.reply_errors import translate
-from redbroker.errors import ErrorCode
 
 
 @pytest.mark.parametrize(

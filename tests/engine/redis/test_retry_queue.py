@@ -7,8 +7,8 @@ import contextlib
 
 import hiredis
 
+from redbroker.base.errors import ErrorCode
 from redbroker.engine.slots import key_slot
-from redbroker.errors import ErrorCode
 from tests.support.clusters import Cluster
 from tests.support.errors import raises_code
 from tests.support.servers import Server

@@ -13,13 +13,13 @@ import pytest
 
 import redbroker.engine
 from redbroker import Consumer, Producer
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.engine.redis.rights import acl_rules, script_commands, voter_rules
 from redbroker.engine.scripts import LUA
 from redbroker.engine.storage import StorageError
-from redbroker.errors import ErrorCode
 from redbroker.operations.findings import examine
+from redbroker.settings.config import Settings
 from tests.support.clusters import a_master
 from tests.support.command import command
 from tests.support.servers import Server

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from tests.support.errors import raises_code
 from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, make_script, opened

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.redis.target import Access, parse_target
 from redbroker.engine.storage import Address, StorageError
-from redbroker.errors import ErrorCode
+from redbroker.settings.config import Settings
 from tests.support.clusters import TlsServer
 from tests.support.servers import Server, free_port
 from tests.support.storages import ONCE, keys_of, on_masters, opened

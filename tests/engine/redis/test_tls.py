@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.discovery import discover
 from redbroker.engine.redis.target import parse_target
 from redbroker.engine.storage import Address, StorageError
-from redbroker.errors import KafkaError
+from redbroker.settings.config import Settings
 from tests.support.certificates import Authority
 from tests.support.clusters import TlsServer
 from tests.support.servers import Server, wait_until

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
+from redbroker.engine.metadata.topic import Topic
 from tests.engine.shares.members import SETTINGS
 from tests.support.engines import either_engine
 

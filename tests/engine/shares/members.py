@@ -7,12 +7,12 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
+from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.reader import Delivery, ShareReader, ShareRules
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
-from redbroker.errors import KafkaError
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.waiting import until
 

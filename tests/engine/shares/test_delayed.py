@@ -9,13 +9,13 @@ from unittest import mock
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.keys import PartitionKeys
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.delayed import Schedule, new_id
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.engine.shares.members import GROUP, SETTINGS, Member, collect, put
 from tests.support.servers import Server

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.reader import MISS_S, PAUSE_S_MAX
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits, SharePartition
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.engine.shares.members import GROUP, SETTINGS, SHORT_LOCKS, Member, collect, put
 from tests.support.log_transactions import LogWriter

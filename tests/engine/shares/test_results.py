@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.engine.shares.results import TTL_MS
-from redbroker.errors import ErrorCode
+from redbroker.settings.config import Settings
 from tests.support.clusters import a_master
 from tests.support.errors import error_of
 from tests.support.servers import Server

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.storage import StorageError
 from redbroker.engine.tier import bucket as module
 from redbroker.engine.tier.bucket import Bucket, MissingObject
-from redbroker.errors import ErrorCode, KafkaError
 from tests.support.bad_bucket import BadBucket, Fault
 from tests.support.errors import raises_code
 from tests.support.s3 import S3Server

@@ -8,7 +8,7 @@ from uuid import uuid4
 import pytest
 
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.tier.checking import Checking
 from redbroker.engine.tier.objects import LogObject
 from tests.support.tiered import LOCAL_NOTHING, TIERED, clean, copied_topic, copy, in_bucket, local_range, put, read_all

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.keys import MetaKeys
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.tier.cleaning import CLOCKS_MAX_MS
 from redbroker.engine.tier.objects import LogObject, partition_path
-from redbroker.errors import KafkaError
 from tests.support.servers import Server
 from tests.support.tiered import (
     LOCAL_NOTHING,

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.tier.objects import LogObject
-from redbroker.errors import ErrorCode, KafkaError
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, copy, local_range, put, read_all, tiered_engine
 
 

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.storage import Storage, StorageError
 from redbroker.engine.tier.bucket import Bucket
 from redbroker.engine.tier.owner import Owner
+from redbroker.settings.config import Settings
 from tests.support.tiered import TIERED, copy, local_range, put, tiered_engine
 
 KEYS = MetaKeys("rb")

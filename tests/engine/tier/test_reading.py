@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Read, ReadResult
 from redbroker.engine.tier import relay
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.servers import Server
 from tests.support.slow_link import slow_link

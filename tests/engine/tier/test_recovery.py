@@ -10,14 +10,15 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
-from redbroker.engine.cluster.level import LEVEL, VERSIONS
-from redbroker.engine.cluster.topic import Topic
-from redbroker.engine.cluster.topics import RELOAD_GAP_S
-from redbroker.engine.cluster.workers import CLUSTER_ID
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import MetaKeys
+from redbroker.engine.metadata.level import LEVEL, VERSIONS
+from redbroker.engine.metadata.topic import Topic
+from redbroker.engine.metadata.topics import RELOAD_GAP_S
+from redbroker.engine.metadata.workers import CLUSTER_ID
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.engine.slots import key_slot
 from redbroker.engine.storage import StorageError
@@ -27,9 +28,8 @@ from redbroker.engine.tier.objects import LogObject
 from redbroker.engine.tier.owner import Owner
 from redbroker.engine.tier.recovery import Recovery
 from redbroker.engine.tier.snapshots import Snapshots
-from redbroker.errors import KafkaError
 from redbroker.operations.recovery import claim, recover
-from redbroker.types import TopicPartition
+from redbroker.settings.config import Settings
 from tests.support.clusters import Cluster
 from tests.support.later_version import lost_in, update
 from tests.support.s3 import S3Server

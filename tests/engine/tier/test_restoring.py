@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.tier.checking import Checking
 from redbroker.engine.tier.objects import LogObject
 from redbroker.engine.tier.restoring import UNKNOWN, first_written, restored, store
 from redbroker.engine.tier.snapshots import Logged
 from redbroker.engine.tier.status import TierStatus, tier_status
-from redbroker.errors import ErrorCode, KafkaError
-from redbroker.types import TopicPartition
+from redbroker.settings.config import Settings
 from tests.support.errors import raises_code
 from tests.support.tiered import (
     TIERED,

@@ -9,11 +9,11 @@ from typing import Any
 import orjson
 import pytest
 
+from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.tier.owner import Owner
 from redbroker.engine.tier.snapshots import DAY_MS, HOUR_MS, Snapshot, Snapshots, superfluous
-from redbroker.errors import KafkaError
 from tests.support.tiered import TIERED, put, snapshots
 
 NOW_MS = 1_800_000_000_000

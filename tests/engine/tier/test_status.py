@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.tier.status import TierStatus, overdue, tier_status
+from redbroker.settings.config import Settings
 from redbroker.wire.log_object import HEAD_BYTES
 from redbroker.wire.records import Record, build_batch
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, copy, put

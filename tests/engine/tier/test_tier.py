@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
 from redbroker.engine.groups.lag import Lag
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append, Read
 from redbroker.engine.storage import StorageError, parse_info
-from redbroker.errors import KafkaError
-from redbroker.types import TopicPartition
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, copy, local_range, put, read_all, tiered_engine

@@ -24,20 +24,20 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.cluster.pressure import Pressure
-from redbroker.engine.cluster.topic import Topic
+from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.janitor.retention import Retention
 from redbroker.engine.janitor.stats import JanitorStats
 from redbroker.engine.log.log import Append, Appended, Bounds, Read, ReadResult
 from redbroker.engine.log.partitions import split
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.tier import parts, reading
 from redbroker.engine.tier.copying import Copying
 from redbroker.engine.tier.reading import TierReader
 from redbroker.engine.tier.stats import TierStats
 from redbroker.engine.transactions.held_up import HeldUp
-from redbroker.errors import KafkaError
+from redbroker.settings.config import Settings
 from redbroker.wire import log_object
 from redbroker.wire.markers import marker_batch
 from redbroker.wire.records import Record, build_batch, iter_records, read_header

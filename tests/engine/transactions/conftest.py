@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
+from redbroker.engine.metadata.topic import Topic
 from tests.support.transactions import TransactionalProducer
 
 

@@ -9,14 +9,14 @@ from typing import Any
 import orjson
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.offsets import UNSTABLE, Commit
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.transactions import held_up, maintenance
-from redbroker.errors import KafkaError
 from redbroker.machines.transaction import ONGOING
-from redbroker.types import TopicPartition
+from redbroker.settings.config import Settings
 from tests.support.engines import read_partition
 from tests.support.servers import Server
 from tests.support.transactions import Snapshot, TransactionalProducer

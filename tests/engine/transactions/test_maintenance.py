@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.engine.transactions import maintenance, outages
-from redbroker.errors import ErrorCode
 from redbroker.machines.transaction import COMPLETE_ABORT, COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT
+from redbroker.settings.config import Settings
 from tests.support.errors import raises_code
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer

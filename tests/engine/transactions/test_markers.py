@@ -9,16 +9,16 @@ from typing import Any
 import orjson
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.transactions import markers
 from redbroker.engine.transactions.writes import words
-from redbroker.errors import ErrorCode
 from redbroker.machines.transaction import COMPLETE_COMMIT
-from redbroker.types import TopicPartition
+from redbroker.settings.config import Settings
 from tests.support.engines import either_engine, read_partition
 from tests.support.errors import code_of, raises_code
 from tests.support.failures import configured

@@ -10,17 +10,17 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.offsets import UNSTABLE, Commit
 from redbroker.engine.keys import GroupKeys, TransactionKeys
 from redbroker.engine.log.log import Append, Appended
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.scripts import script
 from redbroker.engine.transactions import transactions
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import ONGOING, PREPARE_COMMIT, ProducerEpoch
-from redbroker.types import TopicPartition
+from redbroker.settings.config import Settings
 from redbroker.wire.records import iter_records, read_header
 from tests.support.clusters import a_cluster, a_master
 from tests.support.engines import engine_on, read_partition

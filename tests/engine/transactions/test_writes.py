@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.groups.pending_offsets import PendingOffsets
 from redbroker.engine.log.log import Append, Appended
-from redbroker.errors import ErrorCode, KafkaError
 from tests.support.engines import engine_on
 from tests.support.errors import code_of, error_of
 from tests.support.servers import Server

@@ -16,9 +16,8 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.group_types import unpack
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.group import Expire, GroupContext, Tick
 from redbroker.machines.later_group import LaterGroup
 from redbroker.machines.streams.assignor import Tasks
@@ -26,6 +25,7 @@ from redbroker.machines.streams.group import from_json
 from redbroker.machines.streams.heartbeat import StreamsHeartbeat, step
 from redbroker.machines.streams.internal_topics import Status
 from redbroker.machines.streams.topology import InternalTopic, Subtopology, Topology
+from redbroker.settings.config import Settings
 from redbroker.wire.consumer_protocol import read_assignment, read_subscription, write_assignment
 from tests.machines.topics import Topic
 from tests.support.errors import code_of

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.streams.internal_topics import PARTITIONS_MAX, Configured, Status, configure
 from redbroker.machines.streams.topology import Copartition, InternalTopic, Subtopology, Topology
 from tests.machines.streams.topologies import SOURCES, topologies

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.requests.admin import INTERNAL_TOPICS
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.streams.topology import (
     Copartition,
     InternalTopic,

@@ -18,12 +18,12 @@ import pytest
 from confluent_kafka import Consumer, Producer
 from confluent_kafka import TopicPartition as ConfluentPartition
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError
+from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append, Bounds
-from redbroker.errors import ErrorCode, KafkaError, UsageError
+from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.operations.mirror import config_copy, copies
 from redbroker.operations.mirror import mirror as module
@@ -31,7 +31,7 @@ from redbroker.operations.mirror.group_copy import GroupCopy
 from redbroker.operations.mirror.mirror import Mirror
 from redbroker.operations.mirror.source import Source
 from redbroker.operations.mirror.status import status
-from redbroker.types import TopicPartition
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.background import running
 from tests.support.servers import Server

@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Read, ReadResult
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.topic import Topic
 from redbroker.operations.mirror.partition_copy import PartitionCopy
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, iter_records, read_header
 from tests.support.errors import raises_code
 from tests.support.servers import Server

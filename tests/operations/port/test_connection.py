@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.quotas import overdrawn
-from redbroker.config import Settings
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.operations.port import channel, connection, login
 from redbroker.operations.port.port import Port
 from redbroker.operations.port.producer import PortProducer
+from redbroker.settings.config import Settings
 from tests.support.command import command
 from tests.support.errors import raises_code
 from tests.support.servers import Server, free_port

@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, Retry
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.reports.applications import applications_of
+from redbroker.settings.config import Settings
 from tests.support.teams import Teams
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until

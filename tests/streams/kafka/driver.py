@@ -15,15 +15,15 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from redbroker import RedBroker
-from redbroker.client.app.stream_topics import prepare
+from redbroker.app.streams.topics import prepare
+from redbroker.base.types import ConsumerRecord
 from redbroker.client.clock import Clock
 from redbroker.engine import Engine
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
-from redbroker.streams.serdes import JSON, TEXT
 from redbroker.streams.stream import Flow
-from redbroker.streams.task import Task
-from redbroker.types import ConsumerRecord
+from redbroker.streams.tasks.task import Task
+from redbroker.streams.values.serdes import JSON, TEXT
 
 Output = tuple[Any, Any, int]
 """Key, value and timestamp."""

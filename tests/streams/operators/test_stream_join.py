@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.streams.operators.stream_join import KeyRecords
 from tests.support.servers import Server
 from tests.support.streams import until_settled, values

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
-from redbroker.errors import KafkaError
+from redbroker.settings.config import Settings
 from redbroker.streams.stream import Stream
 from tests.streams.kafka.driver import Driver
 

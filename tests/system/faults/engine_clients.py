@@ -6,10 +6,10 @@ import asyncio
 import time
 from typing import Any
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Appended, Read, ReadResult
-from redbroker.errors import ErrorCode, KafkaError
+from redbroker.settings.config import Settings
 from redbroker.wire.records import build_batch, iter_records, read_header
 from tests.system.faults.history import payload, value_of
 from tests.system.faults.place import DELIVERY_S, RETRY_S, Place

@@ -20,15 +20,15 @@ from functools import partial
 from typing import Any, Literal
 
 from redbroker import Job, RedBroker, Retry
-from redbroker.client.app.retries import PREFIX
-from redbroker.config import Settings
+from redbroker.app.retries import PREFIX
+from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Bounds
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.reader import Delivery, ShareReader, ShareRules
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits, SharePartition, ShareState
-from redbroker.errors import KafkaError
+from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
 from tests.system.faults.history import History, payload, value_of
 from tests.system.faults.place import ATTEMPTS, DELIVERY_S, JOBS, LETTERS, LOCK_S, QUIET, RETRY_S, TICKS, Place

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from redbroker.config import Settings
+from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Bounds, Log, Read, ReadResult
-from redbroker.errors import KafkaError
+from redbroker.engine.metadata.topic import Topic
+from redbroker.settings.config import Settings
 from redbroker.wire.records import iter_records, read_header
 from tests.system.faults.checker import Policy, Verdict, check
 from tests.system.faults.history import History, read_history, value_of

@@ -22,12 +22,12 @@ from typing import Any
 
 import redis
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.log.log import Append, Appended
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.scripts import Script, all_scripts
 from redbroker.engine.slots import key_slot
+from redbroker.settings.config import Settings
 from redbroker.wire.records import build_batch
 from tests.support.clusters import a_cluster
 from tests.support.servers import Server, started, wait_until

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from redbroker import Consumer, Producer, RebalanceListener, TopicPartition
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 from tests.system.faults.history import payload, value_of
 from tests.system.faults.place import DELIVERY_S, IN_FLIGHT_MAX, RETRY_S, Place
 

@@ -10,7 +10,7 @@ import random
 import time
 
 from redbroker import Context, RedBroker, Retry
-from redbroker.errors import KafkaError
+from redbroker.base.errors import KafkaError
 from tests.system.faults.history import value_of
 from tests.system.faults.place import BURIED, HANDLER_ATTEMPTS, KEYS, RETRY_S, TASKS, Place
 from tests.system.faults.sdk_clients import sdk_writes

@@ -10,8 +10,8 @@ from dataclasses import replace
 from typing import Any
 
 from redbroker import Aborted, Consumer, Producer
+from redbroker.base.errors import KafkaError
 from redbroker.client.consumer.work import Work
-from redbroker.errors import KafkaError
 from tests.system.faults.history import payload, value_of
 from tests.system.faults.place import (
     ABORTED_EVERY,

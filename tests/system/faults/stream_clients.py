@@ -23,9 +23,9 @@ from random import Random
 import orjson
 
 from redbroker import Producer, RedBroker
+from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Read, ReadResult
-from redbroker.errors import KafkaError
 from redbroker.streams.windows import tumbling
 from redbroker.wire.records import Record, iter_records, read_header
 from tests.support.stream_models import END, Event, add_flows, expected_results

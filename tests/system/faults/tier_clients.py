@@ -10,9 +10,9 @@ import random
 from collections import defaultdict
 from typing import Any
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Bounds, Read, ReadResult
+from redbroker.settings.config import Settings
 from redbroker.wire.records import iter_records, read_header
 from tests.system.faults.history import value_of
 from tests.system.faults.place import QUIET, RETRY_S, Place

@@ -14,15 +14,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from redbroker.config import Settings
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.cluster.topic import Topic
 from redbroker.engine.keys import TransactionKeys
 from redbroker.engine.log.log import Append, Appended, Read, ReadResult
+from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
-from redbroker.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import COMMITTED_MAX
+from redbroker.settings.config import Settings
 from redbroker.wire.records import build_batch
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.servers import Server, started

@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from redbroker.config import Settings
 from redbroker.engine import Engine
 from redbroker.engine.redis import in_sync_pipeline
+from redbroker.settings.config import Settings
 from tests.support.quorum import Quorum
 from tests.support.servers import wait_until
 from tests.system.faults.checker import Verdict

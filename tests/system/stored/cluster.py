@@ -18,7 +18,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -40,9 +39,10 @@ from examples.processes import Process
 from tests.system.stored import streams_group
 from tests.system.stored.streams_group import HAS_STREAMS_GROUPS
 
+LUA = Path(redbroker.__file__).parent / "engine" / "lua"
 HAS_ALL = "Job" in dir(redbroker)
 """Whether it is f633b629 or later. Its predecessors have no transactions, users, tiered topics, queues and streams."""
-HAS_AUDIT = HAS_ALL and find_spec("redbroker.engine.cluster.stored_audit") is not None
+HAS_AUDIT = HAS_ALL and (LUA / "store_audit.lua").exists()
 KEPT_MS = 30 * 365 * 86_400_000
 """By default, offsets and producers would expire while a fixture lies in the repository. They still expire if a later
 version reads their time as 0, or in another unit.
@@ -167,13 +167,14 @@ def fill(worker: Process, storage: str) -> None:
         streams_group.fill(address)
     if HAS_AUDIT:
         fill_audit(worker, storage)
-    if (Path(redbroker.__file__).parent / "engine" / "lua" / "forget_worker.lua").exists():
+    if (LUA / "forget_worker.lua").exists():
         asyncio.run(fill_workers(storage))
 
 
 async def fill_workers(storage: str) -> None:
     """A worker that was stopped, and missing ones. Each later worker on a new port replaces one of them."""
     from redbroker.config import Settings
+
     from redbroker.engine import Engine
     from redbroker.engine.keys import MetaKeys
 
@@ -222,7 +223,7 @@ def fill_logs(address: str, admin: Any) -> None:
     configure(admin, kafka.ResourceType.TOPIC, "meta", {"min.insync.replicas": "1", "segment.ms": "100000"})
     if HAS_ALL:
         configure(admin, kafka.ResourceType.GROUP, "g", {"consumer.session.timeout.ms": "50000"})
-    if find_spec("redbroker.cluster_rules"):
+    if (LUA / "announce_rules.lua").exists():
         rules = {"num.partitions": "3", "memory.refuse.share": "0.9"}
         configure(admin, kafka.ResourceType.BROKER, a_node(admin), rules)
 
@@ -497,8 +498,9 @@ def read_security(worker: Process, admin: Any) -> dict[str, Any]:
 def read_audit(storage: str) -> dict[str, Any]:
     """The lines of each part of the audit log that has some. Workers add lines, so read them before one starts."""
     from redbroker.config import Settings
+
     from redbroker.engine import Engine
-    from redbroker.engine.cluster.stored_audit import Part
+    from redbroker.engine.audit.stored_audit import Part
 
     async def read_parts() -> dict[str, Any]:
         async with Engine.open(Settings(storage_url=storage)) as engine:

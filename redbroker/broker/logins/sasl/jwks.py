@@ -23,8 +23,8 @@ from urllib.error import HTTPError, URLError
 import anyio
 from jwt import PyJWK, PyJWTError
 
-from redbroker.pem import client_context
-from redbroker.timeouts import timeout
+from redbroker.base.timeouts import timeout
+from redbroker.settings.pem import client_context
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -18,13 +18,13 @@ import jwt
 
 from redbroker.broker.logins.sasl import Exchange, LoginFailed, SaslMechanism
 from redbroker.broker.logins.sasl.jwks import RETRY_S, KeySet, KeysUnavailable, ServerUnavailable, download, read_file
-from redbroker.config import SettingsError
 from redbroker.security.addresses import is_loopback
+from redbroker.settings.config import SettingsError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from redbroker.config import Settings
+    from redbroker.settings.config import Settings
 
 __all__ = ["OAuthBearer"]
 

@@ -10,7 +10,7 @@ from redbroker.security.scram import Mechanism, decoy, likely_form, matches
 from redbroker.security.users import Forms, field_of, find, first_mechanism
 
 if TYPE_CHECKING:
-    from redbroker.engine.cluster.security import Security
+    from redbroker.engine.metadata.security import Security
 
 __all__ = ["Plain"]
 

@@ -11,7 +11,7 @@ from redbroker.security.users import Forms, field_of, find
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from redbroker.engine.cluster.security import Security
+    from redbroker.engine.metadata.security import Security
 
 __all__ = ["Scram"]
 

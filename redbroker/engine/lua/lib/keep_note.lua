@@ -1,4 +1,4 @@
--- keep_note: keeps a note of a change, until a worker writes it to its audit log. See engine/cluster/changes.py.
+-- keep_note: keeps a note of a change, until a worker writes it to its audit log. See engine/audit/changes.py.
 --
 -- LTRIM comes first, because Redis checks memory only at the first write, and never for a removal. So a note alone is
 -- also kept when Redis is full.

@@ -23,7 +23,7 @@ from jwt.algorithms import ECAlgorithm, OKPAlgorithm, RSAAlgorithm
 
 from redbroker.broker.logins.sasl import LoginFailed, jwks
 from redbroker.broker.logins.sasl.oauthbearer import LIFETIME_S_MAX, OAuthBearer, parse
-from redbroker.config import Settings, SettingsError
+from redbroker.settings.config import Settings, SettingsError
 from tests.support.certificates import Authority
 from tests.support.tokens import AUDIENCE, NAME, Issuer
 

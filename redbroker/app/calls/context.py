@@ -1,0 +1,79 @@
+"""The context of a handler: the record, the number of the attempt, and a method to send."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from redbroker.app.retries import History
+from redbroker.app.sending.blocking_sends import BlockingApp
+from redbroker.app.sending.handler_call import sends
+from redbroker.client.types import ConsumerRecord, Sent
+
+if TYPE_CHECKING:
+    from redbroker.app.sending.copies import Sender
+
+__all__ = ["Context", "SendingContext"]
+
+
+class SendingContext:
+    """What the contexts of single records and of batches share."""
+
+    __slots__ = ("_send", "app", "group")
+
+    def __init__(self, group: str, send: Callable[..., Awaitable[Sent]], app: Sender | None) -> None:
+        self.group, self._send, self.app = group, send, app
+
+    @sends
+    async def send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
+        """Send a record and wait until it is stored. Raises `DeliveryError` if that fails.
+
+        Key and value have the types that the app declares for the topic; for other topics they are bytes, text or
+        JSON. If the process dies before the handler returns, the next attempt sends the record again.
+
+        With `exactly_once`, the record is stored later, together with the offset of the handled one, or not at all. The
+        returned offset is -1.
+        """
+        return await self._send(topic, value, key=key, headers=headers)
+
+    @property
+    def blocking(self) -> BlockingApp:
+        """The context for a plain function: `ctx.blocking.send("invoices", invoice, key=ctx.key)`."""
+        if self.app is None:
+            raise RuntimeError("This context belongs to no app. Fix: test the handler with app.test().")
+        return BlockingApp(self.app, self)
+
+
+class Context(SendingContext):
+    """One attempt at one record.
+
+    record     the record; key and value have the topic's types
+    attempt    1 the first time
+    origin     where the record was first sent: `topic`, `partition`, `offset`, `timestamp_ms`. In a retry this differs
+               from `record`
+    group      the subscription's group
+
+        async def bill(order: Order, ctx: Context) -> None:
+            await ctx.send("invoices", Invoice(order.id), key=ctx.key)
+
+    A test that calls a handler itself can create a context without `app`: then only `send` is called.
+    """
+
+    __slots__ = ("attempt", "origin", "record")
+
+    def __init__(
+        self, record: ConsumerRecord, origin: History, group: str, send: Callable[..., Awaitable[Sent]],
+        app: Sender | None = None,
+    ) -> None:  # fmt: skip
+        SendingContext.__init__(self, group, send, app)
+        self.record, self.origin, self.attempt = record, origin, origin.attempts + 1
+
+    @property
+    def key(self) -> Any:
+        """The record's key."""
+        return self.record.key
+
+    @property
+    def headers(self) -> Sequence[tuple[str, bytes | None]]:
+        """The record's headers, in order. A name may appear more than once."""
+        return self.record.headers

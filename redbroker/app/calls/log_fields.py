@@ -1,0 +1,112 @@
+"""Adds `topic`, `partition`, `offset`, `group` and `attempt` to each log record of a handler or job.
+
+    logging.basicConfig(format="%(topic)s/%(partition)d/%(offset)d attempt %(attempt)d: %(message)s")
+    structlog.configure(processors=[add_log_fields, …])
+
+Importing this module wraps two methods of `logging`. Its own hook, a record factory, would break programs:
+
+    Logger.makeRecord     adds the fields after `extra=`, which raises KeyError for what a factory has set
+    PercentStyle.format   has values for fields that are missing. So other records need no attributes, which JSON
+                          formatters would show, and which would replace the `defaults` of a formatter
+
+The fields are computed only if something is logged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import functools
+import logging
+from collections.abc import Callable, MutableMapping
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from redbroker.app.retries import history_of, origin_of
+
+if TYPE_CHECKING:
+    from redbroker.client.types import ConsumerRecord
+
+__all__ = ["LogFields", "add_log_fields", "log_fields", "of_job", "of_record"]
+
+Event = TypeVar("Event", bound=MutableMapping[str, Any])
+
+OUTSIDE = {"topic": "-", "partition": -1, "offset": -1, "group": "-", "attempt": 0}
+"""What a format shows outside of handlers. Numbers stay numbers, for `%(offset)d`."""
+
+
+class LogFields:
+    """Within `with`, log records have the fields that `describe(*arguments)` returns. Tasks inherit them."""
+
+    __slots__ = ("_token", "arguments", "describe", "has_ended")
+
+    def __init__(self, describe: Callable[..., dict[str, Any]], *arguments: Any) -> None:
+        self.describe, self.arguments, self.has_ended = describe, arguments, False
+
+    def __enter__(self) -> None:
+        self._token = CURRENT.set(self)
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        self.has_ended = True
+        if kind is not GeneratorExit:  # Python deletes the coroutine of a closed event loop, in any context
+            CURRENT.reset(self._token)
+
+
+CURRENT: ContextVar[LogFields | None] = ContextVar("redbroker_log_fields", default=None)
+
+
+def of_record(record: ConsumerRecord, topic: str, group: str) -> dict[str, Any]:
+    """The fields of a handler that subscribes to `topic`. A retry has the place of the original record."""
+    origin = origin_of(record) if record.topic == topic else history_of(record)
+    return dict(zip(OUTSIDE, (origin.topic, origin.partition, origin.offset, group, origin.attempts + 1), strict=True))
+
+
+def of_job(record: ConsumerRecord, queue: str, attempt: int) -> dict[str, Any]:
+    """The fields of a job. The group has the name of its queue."""
+    return dict(zip(OUTSIDE, (record.topic, record.partition, record.offset, queue, attempt), strict=True))
+
+
+def log_fields() -> dict[str, Any]:
+    """Return the fields of the handler or job that runs. Outside of them, there are none."""
+    current = CURRENT.get()
+    if current is None:
+        return {}
+    # A task can work for many records after the handler that has started it. A thread runs on after `timeout_s`.
+    if current.has_ended and asyncio._get_running_loop() is not None:
+        return {}
+    return current.describe(*current.arguments)
+
+
+def add_log_fields(_logger: object, _method: str, event: Event) -> Event:
+    """A processor for structlog that adds the fields. Those that the event has stay as they are."""
+    for name, value in log_fields().items():
+        event.setdefault(name, value)
+    return event
+
+
+def _wrap_logging() -> None:
+    make_record, format_record = logging.Logger.makeRecord, logging.PercentStyle.format
+
+    @functools.wraps(make_record)
+    def with_fields(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = make_record(*args, **kwargs)
+        if CURRENT.get() is not None:
+            add_log_fields(None, "", record.__dict__)
+        return record
+
+    @functools.wraps(format_record)
+    def with_defaults(style: logging.PercentStyle, record: logging.LogRecord) -> str:
+        try:
+            return format_record(style, record)
+        except ValueError as error:
+            if not (isinstance(error.__context__, KeyError) and error.__context__.args[0] in OUTSIDE):
+                raise
+        filled = copy.copy(record)
+        filled.__dict__ = {**OUTSIDE, **(getattr(style, "_defaults", None) or {}), **record.__dict__}
+        return format_record(style, filled)
+
+    logging.Logger.makeRecord = with_fields  # type: ignore[method-assign]
+    logging.PercentStyle.format = with_defaults  # type: ignore[method-assign,assignment]
+
+
+_wrap_logging()

@@ -1,0 +1,50 @@
+"""Forks a process that runs one function, in a session of its own.
+
+Ctrl-C and signals to the app's process group do not reach another session. systemd sends SIGTERM to each process of a
+service, so the new process also ignores the signals that stop an app. The app ends it when its jobs are finished.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import traceback
+from collections.abc import Callable
+
+from redbroker.app.calls.processes.inherited import flush_output
+from redbroker.base.stop_signals import NEW_PROCESS, ignore_stop_signals
+
+__all__ = ["ending_of", "fork"]
+
+
+def fork(main: Callable[[], None]) -> int:
+    """Run `main` in a new process, and return the id of the process. Raises OSError."""
+    flush_output()  # both processes would write it
+    parent, mask = os.getpid(), signal.pthread_sigmask(signal.SIG_BLOCK, NEW_PROCESS)
+    try:
+        if pid := os.fork():
+            return pid
+    finally:
+        if os.getpid() == parent:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    code = 1
+    try:
+        os.setsid()
+        signal.set_wakeup_fd(-1)  # it would pass signals to the event loop of the parent
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        ignore_stop_signals()
+        main()
+        code = 0
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        flush_output()
+        os._exit(code)
+
+
+def ending_of(code: int) -> str:
+    """`was killed by SIGSEGV`, for an exit code as `subprocess` has it."""
+    if code >= 0:
+        return f"has exited with status {code}"
+    name = next((each.name for each in signal.Signals if each == -code), f"signal {-code}")
+    return f"was killed by {name}" + (", for example because memory ran out" if -code == signal.SIGKILL else "")

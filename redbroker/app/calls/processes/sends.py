@@ -1,0 +1,52 @@
+"""Lets a function send in a child in the same ways as in a thread: see `redbroker.app.sending.handler_call`.
+
+The app does not run in a child. The first send starts it in a thread, as `.blocking.send` does in a script.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Coroutine, Iterator
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from redbroker.app.sending.handler_call import CURRENT, HandlerCall
+
+if TYPE_CHECKING:
+    from redbroker.app.sending.app_loop import AppLoop, LoopedApp
+
+__all__ = ["child_sends"]
+
+T = TypeVar("T")
+
+
+class ChildCall(HandlerCall):
+    """One call in a child."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._calls: AppLoop | None = None
+
+    def add(self, app: LoopedApp, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+        self._calls = app.calls
+        if app.calls.loop is None:
+            app.calls.run(lambda: asyncio.sleep(0))
+        return super().add(app, send)
+
+    def wait(self) -> None:
+        """`finish` without async."""
+        if self._calls is not None and (self._new or self._running):
+            self._calls.run(self.finish)
+
+
+@contextlib.contextmanager
+def child_sends() -> Iterator[None]:
+    """At the end of the block, all that it has sent is stored, also without `await`."""
+    call = ChildCall()
+    token = CURRENT.set(call)
+    try:
+        yield
+        call.wait()
+    finally:
+        call.discard()
+        CURRENT.reset(token)

@@ -1,0 +1,71 @@
+"""Deletes the records of retry topics that are done, as streams/tasks/purge.py does for internal topics.
+
+They have no retention, so that no retry is lost. And if the offsets of a group expire because it has not run for a
+week, it reads its retry topics from their beginning. Then they must contain only what is not done.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition
+from redbroker.streams.tasks.purge import delete_before
+
+if TYPE_CHECKING:
+    from redbroker.app.handlers.subscription import Subscription
+    from redbroker.client.consumer.consumer import Consumer
+    from redbroker.engine import Engine
+
+__all__ = ["FinishedRetries"]
+
+log = logging.getLogger(logger_name(__name__))
+
+PURGE_S = 30.0
+
+
+class FinishedRetries:
+    """Deletes what one subscription has done. Each member of the group does it for its partitions."""
+
+    def __init__(self, engine: Engine, consumer: Consumer, subscription: Subscription) -> None:
+        self._engine, self._consumer, self._subscription = engine, consumer, subscription
+
+    async def run(self) -> None:
+        """Run until cancelled. A failover can lose the newest commits, so their records stay for one interval."""
+        before: Mapping[TopicPartition, int] = {}
+        while True:
+            await asyncio.sleep(PURGE_S)
+            try:
+                now = await self._done()
+                await delete_before(self._engine, {each: at for each, at in before.items() if each in now})
+                before = now
+            except KafkaError as error:
+                log.debug("%s: finished retries will be deleted later: %s", self._subscription.topic.name, error)
+
+    async def delete(self) -> None:
+        """Delete all that is committed."""
+        await delete_before(self._engine, await self._done())
+
+    async def _done(self) -> dict[TopicPartition, int]:
+        """Per partition of a retry topic, the offset before which all records are done."""
+        partitions = [each for each in self._consumer.assignment() if each.topic != self._subscription.topic.name]
+        if not partitions:
+            return {}
+        done = {each: found.offset for each, found in (await self._consumer.committed(*partitions)).items() if found}
+        for topic in {each.topic for each in done}:
+            for group in await self._other_groups(topic):
+                committed = await self._engine.offsets.fetch(group, [each for each in done if each.topic == topic])
+                done |= {each: min(done[each], max(0, found.offset)) for each, found in committed.items()}
+        return done
+
+    async def _other_groups(self, retry_topic: str) -> list[str]:
+        """Other groups that may have records there: earlier versions also named it so for `a` and `b.c`, not only for
+        `a.b` and `c`.
+        """
+        stem = retry_topic.rpartition(".retry-")[0]
+        named = {stem.removeprefix(f"{name}.") for name in self._engine.topics.all() if stem.startswith(f"{name}.")}
+        return [each for each in named - {self._subscription.group} if await self._engine.offsets.fetch(each)]

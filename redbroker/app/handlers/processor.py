@@ -1,0 +1,241 @@
+"""Handles one record: decode it, call the handler, and store it again if that fails.
+
+    decode ──► handler returns ──► send the result to `to`
+       │          └── raises ──► retry topic, or dead-letter topic, or stop the app
+       └── fails ──► `undecodable`: dead-letter topic, skip, or stop the app
+
+A record is done when its handler has returned, or when its copy is stored in a retry or dead-letter topic. If neither
+is configured, or the copy cannot be stored, `process` raises: the subscription stops and does not commit the record.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from redbroker.app import retries
+from redbroker.app.calls.context import Context
+from redbroker.app.calls.handler import Handler
+from redbroker.app.calls.log_fields import LogFields, of_record
+from redbroker.app.error_text import LoggedTracebacks, cause_of, line_of
+from redbroker.app.handlers.commits import SubscriptionCommits
+from redbroker.app.handlers.subscription import DeclaredTopic, Subscription
+from redbroker.app.retries import History, headers_after, history_of, origin_of
+from redbroker.app.sending.copies import ByteSender, Sender, send_copy, send_to_dlq
+from redbroker.app.sending.outbox import Outbox
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.types import TopicPartition, record_name
+from redbroker.client.clock import Clock
+from redbroker.client.consumer.consumer import Consumer
+from redbroker.client.errors import BrokenBatchError, DeserializationError
+from redbroker.client.tracing import processing, record_error
+from redbroker.client.types import ConsumerRecord, Sent
+
+__all__ = ["Counts", "RecordProcessor"]
+
+log = logging.getLogger(logger_name(__name__))
+
+
+@dataclass
+class Counts:
+    """Records of one subscription, or jobs of one queue, in this process, by result."""
+
+    handled: int = 0
+    retried: int = 0
+    dead: int = 0
+    skipped: int = 0
+
+
+class DeliveryLimitError(Exception):
+    """Each member that handled this record died, or lost its partition."""
+
+    def __init__(self, limit: int) -> None:
+        super().__init__(
+            f"{limit} members in a row began this record and did not finish it (delivery_limit). For longer than their"
+            " session, their processes were dead or blocked, or could not reach Redis."
+        )
+
+
+class RecordProcessor:
+    """Processes the records of one subscription.
+
+    `is_cancelled` returns whether the current task was cancelled by the app, and not by the handler itself. With an
+    `outbox`, results are not sent, but wait there for a transaction.
+    """
+
+    def __init__(
+        self, subscription: Subscription, consumer: Consumer, commits: SubscriptionCommits, sender: Sender,
+        clock: Clock, is_cancelled: Callable[[], bool], outbox: Outbox | None = None,
+    ) -> None:  # fmt: skip
+        self._outbox = outbox
+        self._subscription, self._consumer, self._commits = subscription, consumer, commits
+        self._sender, self._clock = sender, clock
+        self._handler = Handler(subscription.handler, subscription.timeout_s, clock, is_cancelled, subscription.context)
+        self._tracebacks = LoggedTracebacks()
+        self.counts = Counts()
+        self.failures: list[tuple[ConsumerRecord, Exception]] | None = None
+        """Failed records with their exceptions, if a test sets a list."""
+        self.stopped_at: dict[TopicPartition, int] = {}
+        """The offset at which a batch has stopped the subscription. The records before it are done."""
+
+    def close(self) -> None:
+        """End the threads of a handler that is not async."""
+        self._handler.close()
+
+    async def process(self, record: ConsumerRecord) -> None:
+        """Return when the record is done. Raises if the subscription must stop."""
+        if self._subscription.topic.has_schemas:  # before the delivery counts: the registry may be away for long
+            await self._subscription.topic.load_schemas([record])
+        await self._confirm_session()
+        partition, limit = TopicPartition(record.topic, record.partition), self._subscription.delivery_limit
+        try:
+            with LogFields(of_record, record, self._subscription.topic.name, self._subscription.group):
+                await self._process(record, partition, limit)
+        finally:
+            if self._outbox is not None:
+                self._outbox.finished.set()
+
+    async def _process(self, record: ConsumerRecord, partition: TopicPartition, limit: int) -> None:
+        with processing(record, self._subscription.group) as span:
+            if not self._commits.counts_delivery(partition, record.offset):
+                await self._deliver(record, span)
+                return
+            async with self._commits.delivery(partition, record.offset, limit) as allowed:
+                if allowed:
+                    await self._deliver(record, span)
+                else:
+                    await self._send_to_dlq(record, DeliveryLimitError(limit))
+
+    def is_of_another_group(self, history: History) -> bool:
+        """Whether a record of a retry topic belongs to another group. Earlier versions could share a topic name."""
+        return history.group not in ("", self._subscription.group)
+
+    # --- inside --------------------------------------------------------------------------------------------------
+
+    async def _deliver(self, record: ConsumerRecord, span: Any) -> None:
+        subscription = self._subscription
+        self._handler.check_threads()
+        decoded = await self._decode(record, span)
+        if decoded is None:
+            return
+        first = None if record.topic == subscription.topic.name else history_of(record)
+        results = None if self._outbox is None else self._outbox.begin(record, first)
+        send = self._send if results is None else results.send
+        context = Context(decoded, self._earlier_attempts(record), subscription.group, send, self._sender)
+        try:
+            result = await self._handler.run(decoded.value, context, results)
+            if subscription.to is not None and result is not None:
+                await self._confirm_session()
+                await context.send(subscription.to, result, key=decoded.key)
+            if results is not None:
+                results.close()
+        except Exception as error:
+            if self._outbox is not None:
+                self._outbox.begin(record)  # nothing that the failed attempt has sent may be stored
+            await self._confirm_session()
+            await self._retry(record, context.attempt, error)
+            record_error(span, error)
+            return
+        self.counts.handled += 1
+
+    async def _decode(self, record: ConsumerRecord, span: Any) -> ConsumerRecord | None:
+        """Return the record with the types of its topic. None if it is done without the handler."""
+        topic = self._subscription.topic
+        if isinstance(record.value, BrokenBatchError):
+            await self._undecodable(record._replace(value=record.value.batch), record.value)
+            return None
+        if record.topic != topic.name and self.is_of_another_group(history_of(record)):
+            return None
+        try:
+            return _decoded(topic, record)
+        except Exception as error:
+            await self._undecodable(record, error)
+            record_error(span, error)
+            return None
+
+    async def _send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
+        """What `Context.send` does without `exactly_once`."""
+        if topic in self._sender.schemas:
+            await self._sender.schemas.register(topic, patient=True)
+        key_bytes, value_bytes = self._sender.to_bytes(topic, key, value)
+        return await self._sender.store(topic, value_bytes, key_bytes, headers)
+
+    async def _confirm_session(self) -> None:
+        """If the event loop was blocked for longer than the session, wait for the group's next response.
+
+        If the group has given the partition to another member meanwhile, this task is cancelled here. Otherwise both
+        members would store the result.
+        """
+        membership = self._consumer.membership
+        if membership is not None and membership.overdue:
+            await membership.confirm_session()
+
+    def _earlier_attempts(self, record: ConsumerRecord) -> History:
+        """The attempts and the origin of a record, from its headers. In the topic itself there was no attempt."""
+        return origin_of(record) if record.topic == self._subscription.topic.name else history_of(record)
+
+    async def _retry(self, record: ConsumerRecord, attempt: int, error: Exception) -> None:
+        """Send a failed record to the next retry topic, or to the dead-letter topic, or raise its error."""
+        subscription, retry = self._subscription, self._subscription.retry
+        if self.failures is not None:
+            self.failures.append((record, error))
+        if retry.again(attempt, error):
+            due_ms = self._clock.now_ms() + round(retry.pause_s(attempt) * 1000)
+            headers = headers_after(record, error, subscription.group, due_ms, self._earlier_attempts(record))
+            topic = retries.retry_topic(subscription.topic.name, subscription.group, attempt)
+            await send_copy(self._sender_of(record), topic, record, headers, self._name(record))
+            self.counts.retried += 1
+            log.info(
+                "%s: attempt %d of %d failed, the next one is in %s s: %s%s", self._name(record), attempt,
+                retry.attempts, retry.pause_s(attempt), cause_of(error), line_of(error),
+                exc_info=self._tracebacks.new(error),
+            )  # fmt: skip
+        elif subscription.dlq is not None:
+            await self._send_to_dlq(record, error)
+        else:
+            raise error
+
+    async def _undecodable(self, record: ConsumerRecord, error: Exception) -> None:
+        policy = self._subscription.when_undecodable
+        if policy == "raise":
+            error.add_note("To skip such records or send them to a dead-letter topic, set subscribe(undecodable=...).")
+            raise error
+        error.__traceback__ = None  # it contains none of the user's code
+        if self.failures is not None:
+            self.failures.append((record, error))
+        if policy == "dead-letter":
+            await self._send_to_dlq(record, error)
+        else:
+            self.counts.skipped += 1
+            log.warning("%s cannot be decoded and is skipped: %s", self._name(record), error)
+
+    async def _send_to_dlq(self, record: ConsumerRecord, error: Exception) -> None:
+        """Store the record in the dead-letter topic, with the error in its headers."""
+        assert self._subscription.dlq is not None
+        before, group = self._earlier_attempts(record), self._subscription.group
+        await send_to_dlq(
+            self._sender_of(record), self._subscription.dlq, record, error, group, before, self._tracebacks
+        )
+        self.counts.dead += 1
+
+    def _sender_of(self, record: ConsumerRecord) -> ByteSender:
+        """Sends copies of a record. With an outbox, they are stored with its offset."""
+        return self._sender if self._outbox is None else self._outbox.of(record)
+
+    def _name(self, record: ConsumerRecord) -> str:
+        """The name of a record in log lines. In a retry topic, it is still that of the original record."""
+        original = self._earlier_attempts(record)
+        return record_name(original.topic, original.partition, original.offset)
+
+
+def _decoded(topic: DeclaredTopic, record: ConsumerRecord) -> ConsumerRecord:
+    """`topic.decode`. As in a handler, `sys.exit()` or a `CancelledError` in a deserializer fails only the record."""
+    try:
+        return topic.decode(record)
+    except (Exception, KeyboardInterrupt):
+        raise
+    except BaseException as error:
+        name = record_name(record.topic, record.partition, record.offset)
+        raise DeserializationError(f"A deserializer raised {error!r}, so {name} cannot be decoded.", record) from error

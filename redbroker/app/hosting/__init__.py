@@ -1,0 +1,1 @@
+"""An app as a process: signals, probes and metrics."""

@@ -1,0 +1,138 @@
+"""Prometheus metrics of an app: `redbroker_client_…`, by topic and group. `stream_metrics.py` has those of streams.
+
+The topic and the group of a queue have its name.
+
+    registry = CollectorRegistry()
+    app.metrics(registry)                       # prometheus_client.start_http_server(9100, registry=registry)
+
+Only the app's event loop may read its consumers. A scrape in another thread waits for it. If it does not respond in
+time, `redbroker_client_up` is 0 and the other metrics are missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from concurrent.futures import CancelledError
+from typing import Any, Protocol
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.metrics_core import Metric
+from prometheus_client.registry import Collector
+
+from redbroker.app.streams.metrics import stream_metrics
+
+__all__ = ["AppMetrics"]
+
+SentCounts = tuple[dict[str, int], dict[str, int]]
+Values = tuple[dict[str, Any], SentCounts]
+
+RESPONSE_S = 2.0
+"""How long a scrape waits for the app's event loop. Prometheus waits 10 s for a scrape."""
+
+SUBSCRIPTION_LABELS = ("topic", "group")
+COUNTERS = {
+    "handled": "Records whose handler returned.",
+    "retried": "Records sent to a retry topic because their handler failed.",
+    "dead": "Records sent to the dead-letter topic.",
+    "skipped": "Records skipped because they could not be decoded.",
+}
+GAUGES = {
+    "lag_records": ("lag_records", "Records after the last one that this member has polled, up to the high watermark."),
+    "lag_s": ("lag_seconds", "Age of the oldest record that is fetched and not yet polled."),
+    "partitions": ("partitions", "Partitions assigned to this member."),
+    "in_flight": ("in_flight_records", "Records whose handler runs or waits to start."),
+    "oldest_s": ("oldest_handler_seconds", "Running time of the oldest handler."),
+}
+
+
+class MeasuredApp(Protocol):
+    """The part of `RedBroker` that is measured."""
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None: ...
+    @property
+    def topics(self) -> Mapping[str, Any]: ...
+    def health(self) -> dict[str, Any]: ...
+    def counts(self) -> SentCounts: ...
+
+
+class AppMetrics(Collector):
+    """The collector that `RedBroker.metrics` registers."""
+
+    def __init__(self, app: MeasuredApp) -> None:
+        self._app = app
+
+    def describe(self) -> Iterable[Metric]:
+        """Return the metrics without values. The app does not have to run."""
+        return self._families(None)
+
+    def collect(self) -> Iterable[Metric]:
+        """Return the metrics with their current values."""
+        return self._families(self._read())
+
+    def _read(self) -> Values | None:
+        """The values, read in the app's event loop; None if the app does not run or its event loop does not respond."""
+        loop = self._app.loop
+        if loop is None:
+            return None
+        if asyncio._get_running_loop() is loop:
+            return self._values()
+        reading = self._read_in_loop()
+        try:
+            result = asyncio.run_coroutine_threadsafe(reading, loop)
+        except RuntimeError:  # the event loop is closed
+            reading.close()
+            return None
+        try:
+            return result.result(RESPONSE_S)
+        except (TimeoutError, CancelledError):
+            result.cancel()
+            return None
+
+    async def _read_in_loop(self) -> Values:
+        return self._values()
+
+    def _values(self) -> Values:
+        """Health and counts. Declared topics without records count 0, so that their metrics exist from the start."""
+        counts = self._app.counts()
+        topics = sorted({*self._app.topics, *counts[0], *counts[1]})
+        sent, failed = ({topic: each.get(topic, 0) for topic in topics} for each in counts)
+        return self._app.health(), (sent, failed)
+
+    def _families(self, values: Values | None) -> list[Metric]:
+        up = GaugeMetricFamily("redbroker_client_up", "1 if the app runs and its event loop responds.")
+        up.add_metric((), float(values is not None))
+        healthy = GaugeMetricFamily("redbroker_client_healthy", "1 if no subscription has failed or is stuck.")
+        sent, failed = (
+            CounterMetricFamily(f"redbroker_client_records_{name}", text, labels=("topic",))
+            for name, text in (("sent", "Records stored."), ("failed", "Records that could not be delivered."))
+        )
+        counters = {
+            key: CounterMetricFamily(f"redbroker_client_records_{key}", text, labels=SUBSCRIPTION_LABELS)
+            for key, text in COUNTERS.items()
+        }
+        gauges = {
+            key: GaugeMetricFamily(f"redbroker_client_{name}", text, labels=SUBSCRIPTION_LABELS)
+            for key, (name, text) in GAUGES.items()
+        }
+        if values is not None:
+            health, counts = values
+            healthy.add_metric((), float(health["healthy"]))
+            for family, by_topic in zip((sent, failed), counts, strict=True):
+                for topic, count in by_topic.items():
+                    family.add_metric((topic,), count)
+            for each in (*health["subscriptions"], *map(as_subscription, health["queues"])):
+                labels = (each["topic"], each["group"])
+                for key, metric in (counters | gauges).items():
+                    metric.add_metric(labels, each[key])
+        streams = stream_metrics(None if values is None else values[0]["streams"])
+        return [up, healthy, sent, failed, *counters.values(), *gauges.values(), *streams]
+
+
+def as_subscription(queue: Mapping[str, Any]) -> dict[str, Any]:
+    """The health of a queue like that of a subscription to its topic, so that both have the same metrics."""
+    return {
+        **queue, "topic": queue["queue"], "group": queue["queue"], "skipped": 0, "lag_records": queue["waiting"],
+        "lag_s": queue["oldest_waiting_s"], "in_flight": queue["running"], "oldest_s": queue["oldest_running_s"],
+    }  # fmt: skip

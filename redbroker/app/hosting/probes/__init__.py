@@ -1,0 +1,39 @@
+"""The HTTP port of `app.run(http=…)`, with the paths of a worker's: /livez, /readyz, /healthz and /metrics.
+
+    routes.py   the responses
+    state.py    what the app does, as another thread can read it
+    server.py   HTTP in a thread of its own, so that it also responds if a handler blocks the event loop
+
+Only an app with such a port imports them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+from redbroker.settings.config import SettingsError, host_and_port
+
+if TYPE_CHECKING:
+    from redbroker.app.hosting.probes.state import ProbedApp
+
+__all__ = ["with_probes"]
+
+
+async def with_probes(app: ProbedApp, http: str | None, run: Callable[[], Awaitable[None]]) -> None:
+    """Run the app. The port is open from before its start until after its stop."""
+    address = app.connection.settings.app_http if http is None else http
+    if address is None or address == "":
+        return await run()
+    try:
+        host, port = host_and_port(address)
+    except ValueError as reason:
+        raise SettingsError(f"http = {http!r} is wrong: {reason}.") from None
+
+    from redbroker.app.hosting.probes.routes import Routes
+    from redbroker.app.hosting.probes.server import HttpThread
+    from redbroker.app.hosting.probes.state import Watch
+
+    watch = Watch(app)
+    with HttpThread(host, port, Routes(app, watch).respond), watch:
+        return await run()

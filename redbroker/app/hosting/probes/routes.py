@@ -1,0 +1,69 @@
+"""The responses of an app's HTTP port.
+
+/livez     200, or 503 if a restart would help
+/readyz    200 if the app works, otherwise 503
+/healthz   the same status as /readyz, with details as JSON
+/metrics   the app's metrics, and those in the default registry of `prometheus_client`
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterable
+
+from prometheus_client import REGISTRY, generate_latest
+from prometheus_client.metrics_core import Metric
+from prometheus_client.registry import Collector
+
+from redbroker.app.calls.threads import Threads
+from redbroker.app.hosting.metrics import AppMetrics
+from redbroker.app.hosting.probes.server import Response
+from redbroker.app.hosting.probes.state import ProbedApp, Watch
+from redbroker.base.background import shielded
+
+__all__ = ["Routes"]
+
+PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
+SHARED_S = 0.5
+"""Scrapes within this time get the same response, so that many of them cost the app no more than one."""
+
+
+class Routes(Collector):
+    """Responds to requests, in the event loop of the server."""
+
+    def __init__(self, app: ProbedApp, watch: Watch) -> None:
+        self._metrics, self._watch = AppMetrics(app), watch
+        self._scrape: asyncio.Task[bytes] | None = None
+
+    async def respond(self, path: str) -> Response:
+        """The response to a GET request."""
+        state = self._watch.state
+        ready = 200 if state.name == "ready" else 503
+        if path == "/livez":
+            return Response(200, b"alive\n") if state.is_alive else Response(503, f"{state.name}\n".encode())
+        if path == "/readyz":
+            return Response(ready, f"{state.name}\n".encode())
+        if path == "/healthz":  # the text of a failure can contain the values of a record
+            parts = {name: self._watch.health[name] for name in ("subscriptions", "queues", "streams")}
+            return Response(ready, json.dumps({"state": state.name, **parts}).encode(), "application/json")
+        if path == "/metrics":
+            self._scrape = self._scrape or asyncio.create_task(self._scraped())
+            return Response(200, await shielded(self._scrape), PROMETHEUS_TEXT)
+        return Response(404, b"This port has /livez, /readyz, /healthz and /metrics.\n")
+
+    def collect(self) -> Iterable[Metric]:
+        """All metrics, each once: the program may have added the app to the default registry."""
+        families = {each.name: each for each in REGISTRY.collect()}
+        if "redbroker_client_up" not in families:
+            families |= {each.name: each for each in self._metrics.collect()}
+        return families.values()
+
+    async def _scraped(self) -> bytes:
+        """Collect in another thread: it waits for the app's event loop, and probes must not."""
+        threads = Threads()
+        try:
+            return bytes(await threads.run(generate_latest, self))
+        finally:
+            threads.close()
+            asyncio.get_running_loop().call_later(SHARED_S, setattr, self, "_scrape", None)

@@ -1,0 +1,96 @@
+"""What an app does now. Its event loop notes this every second, and any thread can read it.
+
+An app is alive unless a restart would help. So it is alive while Redis is unreachable, even if handlers wait for Redis.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+from redbroker.app.hosting.metrics import MeasuredApp
+
+if TYPE_CHECKING:
+    from redbroker.app.config import AppConfig
+    from redbroker.client.connection import Connection
+
+__all__ = ["ProbedApp", "State", "Watch"]
+
+LOOK_S = 1.0
+STARTING_LOOK_S = 0.05
+LATE_S = 3.0
+"""After this time without a response, the event loop is blocked, or Redis is unreachable."""
+
+
+class ProbedApp(MeasuredApp, Protocol):
+    """The part of `RedBroker` that the probes use."""
+
+    config: AppConfig
+    connection: Connection
+
+    @property
+    def is_running(self) -> bool: ...
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None: ...
+
+
+class State(NamedTuple):
+    """`name`: starting, ready, unreachable, stuck, blocked or stopping."""
+
+    name: str
+    is_alive: bool = True
+
+
+class Watch:
+    """Watches an app within `with`, in its event loop. `health`: the last result of `app.health()`."""
+
+    def __init__(self, app: ProbedApp) -> None:
+        self._app = app
+        session_ms = app.config.session_timeout_ms or app.connection.settings.group_consumer_session_timeout_ms
+        self._session_s = session_ms / 1000  # then the groups have removed this process
+        self._looked_s = self._replied_s = time.monotonic()
+        self._has_started = False
+        self._pings: asyncio.Future[list[Any]] | None = None
+        self.health: dict[str, Any] = app.health()
+
+    def __enter__(self) -> None:
+        self._look()
+
+    def __exit__(self, *_: object) -> None:
+        self._timer.cancel()
+
+    @property
+    def state(self) -> State:
+        """The state now."""
+        blocked_s = time.monotonic() - self._looked_s
+        if self._has_started and not self._app.is_running:
+            return State("stopping")
+        if blocked_s > LATE_S:
+            return State("blocked", is_alive=blocked_s < self._session_s)
+        if not self._has_started:
+            return State("starting")
+        if self._looked_s - self._replied_s > LATE_S:
+            return State("unreachable")
+        return State("ready") if self.health["healthy"] else State("stuck", is_alive=False)
+
+    def _look(self) -> None:
+        loop, now_s = asyncio.get_running_loop(), time.monotonic()
+        is_running = self._app.is_running and self._app.loop is loop  # not in the thread of an earlier `blocking` call
+        self._timer = loop.call_later(LOOK_S if is_running else STARTING_LOOK_S, self._look)
+        if not self._has_started or now_s - self._looked_s > LATE_S:  # Redis was not asked
+            self._replied_s = now_s
+        if is_running:
+            self.health, self._has_started = self._app.health(), True
+            self._ping()
+        self._looked_s = now_s
+
+    def _ping(self) -> None:
+        if self._pings is None or self._pings.done():
+            calls = self._app.connection.engine.storage.each_master("PING", fail_fast=True)
+            self._pings = asyncio.gather(*calls.values(), return_exceptions=True)
+            self._pings.add_done_callback(self._replied)
+
+    def _replied(self, pings: asyncio.Future[list[Any]]) -> None:
+        if not pings.cancelled() and not any(isinstance(each, BaseException) for each in pings.result()):
+            self._replied_s = time.monotonic()

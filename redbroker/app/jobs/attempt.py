@@ -1,0 +1,127 @@
+"""Stores what becomes of one attempt at a job with `result=`, and stops it if the job is cancelled.
+
+begin ─► running: progress, renew ─► failed, end
+              ▲── cancel, from any process
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, TypeVar
+
+from redbroker.app.jobs.awaited_job import cancelled
+from redbroker.app.jobs.job import id_of, result_ms
+from redbroker.app.jobs.repeated import repeated
+from redbroker.base.background import Tasks
+from redbroker.base.errors import KafkaError
+
+if TYPE_CHECKING:
+    from redbroker.app.jobs.options import QueueOptions
+    from redbroker.client.types import ConsumerRecord
+    from redbroker.engine.shares.results import Results
+
+__all__ = ["Attempt"]
+
+T = TypeVar("T")
+
+WATCH_S = 0.1
+"""A job that runs for longer waits for its cancellation, which needs a subscription in Redis."""
+PROGRESS_S = 0.1
+"""Pause after progress was stored. Of the reports meanwhile, the last one is stored next."""
+RETURN_S = 1.0
+ERROR_CHARACTERS = 1_000
+
+
+class Attempt:
+    """One attempt. While Redis is unreachable, `begin`, `failed` and `end` are repeated until they are cancelled."""
+
+    def __init__(self, results: Results, queue: QueueOptions, record: ConsumerRecord) -> None:
+        self._results, self._queue = results, queue
+        self._id, self._keep_ms, self._topic = id_of(record), result_ms(record), record.topic
+        self._loop, self._tasks = asyncio.get_running_loop(), Tasks()
+        self._progress: bytes | None = None  # the last report; any thread sets it
+        self._stored: bytes | None = None
+        self._is_running = self._is_storing = False
+        self.is_cancelled = False
+
+    async def begin(self, attempt: int) -> bool:
+        """Returns False if the job was cancelled."""
+        begin = functools.partial(
+            self._results.begin, self._id, self._queue.name, attempt, lock_ms=self._queue.lock_ms,
+            keep_ms=self._keep_ms, if_cancelled=cancelled(self._id, self._queue.name),
+        )  # fmt: skip
+        return await repeated(begin)
+
+    async def run(self, call: Awaitable[T], attempts: set[Attempt], *, can_stop: bool) -> T:
+        """Await the call of the function. Meanwhile, this is one of `attempts`.
+
+        `can_stop`: if the job is cancelled, so is the current task.
+        """
+        task = asyncio.current_task() if can_stop else None
+        timer = self._loop.call_later(WATCH_S, lambda: self._tasks.start(self._watch(task)))
+        self._is_running = True
+        attempts.add(self)
+        try:
+            return await call
+        finally:
+            self._is_running = False
+            attempts.discard(self)
+            timer.cancel()
+            self._tasks.cancel()
+
+    async def returned(self) -> None:
+        """The app stops, and leaves the job to another process. If this call fails, the state ends with the lock."""
+        with contextlib.suppress(KafkaError):
+            await repeated(lambda: self._results.note(self._id, lock_ms=0), RETURN_S)
+
+    def report(self, progress: bytes) -> None:
+        """Store progress soon. Any thread can call this."""
+        self._progress = progress
+        if not self._is_storing and self._is_running:
+            self._is_storing = True
+            with contextlib.suppress(RuntimeError):  # the event loop is closed
+                self._loop.call_soon_threadsafe(lambda: self._is_running and self._tasks.start(self._store_progress()))
+
+    async def renew(self) -> None:
+        """The lock of the job was renewed, so it still counts as running."""
+        if self._is_running:
+            await self._results.note(self._id, lock_ms=self._queue.lock_ms)
+
+    async def failed(self, error: str, pause_ms: int | None) -> bool:
+        """The attempt has failed, and another one follows after `pause_ms`, or none. False if the job was cancelled."""
+        fields = self._last_progress | {"error": error[:ERROR_CHARACTERS].encode(errors="replace")}
+        lock_ms, self._stored = -1 if pause_ms is None else 0, self._progress
+        note = functools.partial(self._results.note, self._id, lock_ms=lock_ms, delay_ms=pause_ms or 0, **fields)
+        return not await repeated(note)
+
+    async def end(self, result: bytes | None) -> None:
+        """Store the result of the job. None: it was cancelled."""
+        if fields := self._last_progress:
+            await repeated(lambda: self._results.note(self._id, lock_ms=-1, delay_ms=0, **fields))
+        value = result or cancelled(self._id, self._queue.name)
+        store = functools.partial(self._results.store, cancelled=result is None, topic=self._topic)
+        await repeated(lambda: store(self._id, value, self._keep_ms))
+
+    @property
+    def _last_progress(self) -> dict[str, bytes]:
+        """The field with the last report, unless that is stored."""
+        return {} if self._progress is None or self._progress is self._stored else {"progress": self._progress}
+
+    async def _watch(self, task: asyncio.Task[object] | None) -> None:
+        await self._results.wait_for_cancel(self._id)
+        self.is_cancelled = True
+        if task is not None:
+            task.cancel()
+
+    async def _store_progress(self) -> None:
+        while (progress := self._progress) is not None and progress is not self._stored:
+            with contextlib.suppress(KafkaError):  # it is tried again after the pause
+                await self._results.note(self._id, progress=progress)
+                self._stored = progress
+            await asyncio.sleep(PROGRESS_S)
+        self._is_storing = False
+        if self._progress is not None and self._progress is not self._stored:  # a thread has reported just now
+            self.report(self._progress)

@@ -1,0 +1,74 @@
+"""Makes dead letters of jobs whose last attempt has ended without a result, because their process died.
+
+`ShareReader` returns these jobs with a lock. If that ends before the letter is stored, another process continues.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from redbroker.app.jobs.job_processor import UnfinishedJob
+from redbroker.base.background import Tasks
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.log.log import Read
+from redbroker.engine.shares.reader import Delivery, is_hidden
+from redbroker.engine.shares.shares import EXHAUSTED
+
+if TYPE_CHECKING:
+    from redbroker.app.jobs.job_processor import JobProcessor
+    from redbroker.app.jobs.records import BatchDecoder
+    from redbroker.engine.log.log import Log
+    from redbroker.engine.shares.shares import AcquiredRange, SharePartition
+
+__all__ = ["DeadJobs"]
+
+log = logging.getLogger(logger_name(__name__))
+
+READ_BYTES = 1 << 20
+
+
+class DeadJobs:
+    """Makes dead letters in the background."""
+
+    def __init__(self, log: Log, decoder: BatchDecoder, processor: JobProcessor) -> None:
+        self._log, self._decoder, self._processor = log, decoder, processor
+        self._tasks = Tasks()
+
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+    def take(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
+        """Begin with jobs that `ShareReader` has returned for this."""
+        self._tasks.start(self._bury(share, ranges))
+
+    async def close(self) -> None:
+        """Stop. Other processes continue."""
+        await self._tasks.stop()
+
+    async def _bury(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
+        try:
+            for each in ranges:
+                await self._bury_range(share, each)
+                await share.copied([each])
+        except KafkaError as error:
+            log.warning("%s: dead letters of jobs will be stored later: %s", share.partition.name, error)
+
+    async def _bury_range(self, share: SharePartition, dead: AcquiredRange) -> None:
+        (topic, number), offset = share.topic_partition, dead.first_offset
+        while offset <= dead.last_offset:
+            read = Read(topic, number, offset, READ_BYTES, committed=True)
+            [result] = await self._log.read([read], max_bytes=READ_BYTES)
+            if isinstance(result, KafkaError):
+                if result.code is ErrorCode.OFFSET_OUT_OF_RANGE:
+                    return  # deleted by a command
+                raise result
+            if not result.batches:
+                return
+            batches = [each for each in result.batches if not is_hidden(each, result.aborted)]
+            found = Delivery(batches, [dead._replace(first_offset=offset)])
+            for record, _ in self._decoder.records(topic.name, number, found):
+                await self._processor.bury(record, dead.attempts, UnfinishedJob(dead.attempts, dead.owner != EXHAUSTED))
+            offset = result.batches[-1].next_offset

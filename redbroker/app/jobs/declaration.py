@@ -1,0 +1,112 @@
+"""The decorator `@queue.function`, and what type checkers know of it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
+
+from redbroker.app.jobs.function import FunctionQueue, JobFunction
+from redbroker.app.jobs.job import Job, result_keep_ms
+from redbroker.app.jobs.signature import Signature
+from redbroker.app.jobs.worker import Target
+
+if TYPE_CHECKING:
+    from redbroker.app.jobs.durations import Duration
+    from redbroker.app.jobs.levels import Priority
+    from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.retries import Retry
+
+__all__ = ["FunctionDeclaration"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+Awaited = Coroutine[Any, Any, R]
+NAME = re.compile(r"[\w.:-]{1,200}")
+
+
+class DeclaringQueue(FunctionQueue, Protocol):
+    """The part of `Queue` that this module uses."""
+
+    options: QueueOptions
+
+    def every(self, every: Duration, value: Any, *, unique: str, tz: str, priority: Priority) -> None: ...
+
+
+class Unannotated:
+    """Only a parameter without a type accepts this. Type checkers would take such a parameter for the `Job`."""
+
+
+class Decorator(Protocol):
+    """The parameters of `send` are those of the function, without a first one that is the `Job`."""
+
+    @overload
+    def __call__(self, function: Callable[Concatenate[Unannotated, P], Any], /) -> JobFunction[..., Any, Any]: ...
+    @overload
+    def __call__(self, function: Callable[Concatenate[Job, P], Awaited[R]], /) -> JobFunction[P, R, Awaited[R]]: ...
+    @overload
+    def __call__(self, function: Callable[Concatenate[Job, P], R], /) -> JobFunction[P, R, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, Awaited[R]], /) -> JobFunction[P, R, Awaited[R]]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> JobFunction[P, R, R]: ...
+
+
+class FunctionDeclaration:
+    """Declares the functions of one queue. `add` registers one by its name."""
+
+    def __init__(self, queue: DeclaringQueue, add: Callable[[str, Target], None]) -> None:
+        self._queue, self._add = queue, add
+
+    @overload
+    def __call__(self, function: Callable[Concatenate[Unannotated, P], Any], /) -> JobFunction[..., Any, Any]: ...
+    @overload
+    def __call__(self, function: Callable[Concatenate[Job, P], Awaited[R]], /) -> JobFunction[P, R, Awaited[R]]: ...
+    @overload
+    def __call__(self, function: Callable[Concatenate[Job, P], R], /) -> JobFunction[P, R, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, Awaited[R]], /) -> JobFunction[P, R, Awaited[R]]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> JobFunction[P, R, R]: ...
+    @overload
+    def __call__(
+        self, /, *, name: str | None = None, retry: Retry | None = None, timeout_s: float | None = None,
+        priority: Priority = "normal", result: bool | Duration = False, every: Duration | None = None, tz: str = "UTC",
+        own_process: bool = False,
+    ) -> Decorator: ...  # fmt: skip
+    def __call__(
+        self, function: Callable[..., Any] | None = None, /, *, name: str | None = None, retry: Retry | None = None,
+        timeout_s: float | None = None, priority: Priority = "normal", result: bool | Duration = False,
+        every: Duration | None = None, tz: str = "UTC", own_process: bool = False,
+    ) -> Any:  # fmt: skip
+        """Declare a function whose calls are jobs of this queue. A first parameter `job: Job` gets the attempt.
+
+        name        in its jobs. Default: that of the function, without its module
+        retry       when to run a failed job again. Default: as for the queue
+        timeout_s   time limit of a job. After it, the function is cancelled and fails with a TimeoutError
+        priority, result    for its jobs, as in `Queue.send`
+        every, tz   send a job without arguments again and again, as `Queue.every` does
+        own_process run a plain function in child processes, which a cancellation kills
+        """
+        queue = self._queue
+        queue.options.level(priority)
+        options: dict[str, Any] = {} if priority == "normal" else {"priority": priority}
+        if result:
+            result_keep_ms(result)
+            options["result"] = result
+
+        def declare(function: Callable[..., Any]) -> JobFunction[..., Any, Any]:
+            if not callable(function):
+                raise TypeError(f"{function!r} is no function. Fix: @queue.function(name={function!r}).")
+            own = getattr(function, "__name__", None) if name is None else name
+            if not (isinstance(own, str) and NAME.fullmatch(own)):
+                raise ValueError(f'{own!r} is no name for a function. Fix: name="…", with letters, digits and _.:-')
+            signature = Signature(function, own)
+            scheduled = None if every is None else signature.encode((), {})
+            retries = queue.options.retry if retry is None else retry
+            self._add(own, Target(function, retries, timeout_s, signature, own_process))
+            if every is not None:
+                queue.every(every, scheduled, unique=own, tz=tz, priority=priority)
+            return JobFunction(queue, function, own, signature, options)
+
+        return declare if function is None else declare(function)

@@ -1,0 +1,245 @@
+"""Handles one job: calls the worker's function, and decides what happens if it fails.
+
+    returns ──► its result is stored, if the sender wants it ──► accepted
+    raises  ──► attempts left: released, and locked again after the pause of `Retry`
+             └── none, or it cannot be decoded: stored in the dead-letter topic, then accepted
+    is cancelled ──► accepted
+    calls what this process does not know ──► returned, for a process with another version of the app
+
+The job remains locked until one of these is done. So if this process dies, another one continues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from redbroker.app.calls.handler import Handler
+from redbroker.app.calls.log_fields import LogFields, of_job
+from redbroker.app.calls.processes.template import TemplateError
+from redbroker.app.calls.threads import Threads
+from redbroker.app.error_text import LoggedTracebacks, cause_of, line_of
+from redbroker.app.handlers.processor import Counts
+from redbroker.app.jobs.attempt import Attempt
+from redbroker.app.jobs.job import Job, TryAgain, wants_result
+from redbroker.app.jobs.job_results import encode_error, encode_result, result_type
+from redbroker.app.jobs.signature import Signature, UnknownCall, function_of
+from redbroker.app.jobs.worker import ONLY
+from redbroker.app.retries import Retry, origin_of
+from redbroker.app.sending.copies import ByteSender, send_to_dlq
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.types import record_name
+from redbroker.client.errors import BrokenBatchError
+from redbroker.client.tracing import opentelemetry, processing, record_error
+
+if TYPE_CHECKING:
+    from redbroker.app.calls.hooks import Hook
+    from redbroker.app.jobs.locked_partition import LockedJob
+    from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.jobs.own_process import OwnProcesses
+    from redbroker.app.jobs.worker import Worker
+    from redbroker.client.clock import Clock
+    from redbroker.client.types import ConsumerRecord
+    from redbroker.engine.shares.results import Results
+
+__all__ = ["JobProcessor", "UnfinishedJob"]
+
+log = logging.getLogger(logger_name(__name__))
+
+DEPLOY_MS = 3_600_000
+"""For so long, a job waits for a process that knows its function and arguments. Then it fails."""
+UNKNOWN_PAUSE_MS = 5_000
+UNKNOWN_REASONS_MAX = 100
+
+
+class UnfinishedJob(Exception):
+    """No process that began this job has finished it, or the job was rejected."""
+
+    def __init__(self, attempts: int, rejected: bool = False) -> None:
+        super().__init__(
+            "A worker that uses a Kafka client has rejected this job."
+            if rejected
+            else f"{attempts} attempts ended without a result. For longer than the lock, the processes of the workers"
+            " were dead or blocked, or could not reach Redis."
+        )
+
+
+class Callee(NamedTuple):
+    """A `Target` that is ready for calls."""
+
+    name: str
+    handler: Handler
+    retry: Retry
+    signature: Signature | None
+    encode: Callable[[Any], bytes]  # what the handler returns
+    can_stop: bool
+
+
+class JobProcessor:
+    """Processes the jobs of one queue. `is_cancelled` returns whether the app cancelled the current task."""
+
+    def __init__(
+        self, queue: QueueOptions, worker: Worker, clock: Clock, sender: ByteSender, results: Results,
+        is_cancelled: Callable[[], bool], hooks: Sequence[Hook], processes: OwnProcesses,
+    ) -> None:  # fmt: skip
+        self._queue, self._clock, self._sender, self._results = queue, clock, sender, results
+        self._threads = Threads()  # of all functions: each thread may have a connection to a database
+        self._callees = dict[str, Callee]()
+        for name, each in worker.targets.items():
+            in_child = processes.handler(queue.name, name, each, clock, is_cancelled)
+            handler = in_child or Handler(
+                each.function, each.timeout_s, clock, is_cancelled, Job, signature=each.signature, hooks=hooks,
+                threads=self._threads,
+            )  # fmt: skip
+            encode = bytes if in_child else functools.partial(encode_result, kind=result_type(each.function))
+            can_stop = handler.is_async or each.own_process
+            self._callees[name] = Callee(name, handler, each.retry, each.signature, encode, can_stop)
+        self._by_head = {each.signature.head: each for each in self._callees.values() if each.signature}
+        self._only = self._callees.get(ONLY)
+        self._unknown = dict[str, int]()  # why calls were unknown, and when that was first so
+        self.attempts = set[Attempt]()
+        """Those at jobs with `result=` that run now."""
+        self._tracebacks = LoggedTracebacks()
+        self._traces = opentelemetry() is not None
+        self.counts = Counts()
+        self.failures: list[tuple[ConsumerRecord, Exception]] | None = None
+        """Failed jobs with their exceptions, if a test sets a list."""
+
+    def close(self) -> None:
+        """End the threads of functions that are not async."""
+        self._threads.close()
+
+    async def process(self, job: LockedJob) -> None:
+        """Return when the job is acknowledged, or when that is on its way."""
+        with LogFields(of_job, job.record, self._queue.name, job.attempt):
+            if self._traces:
+                with processing(job.record, self._queue.name) as span:
+                    await self._process(job, span)
+            else:
+                await self._process(job, None)
+
+    async def _process(self, job: LockedJob, span: Any) -> None:
+        record = job.record
+        attempt = Attempt(self._results, self._queue, record) if record.headers and wants_result(record) else None
+        try:
+            callee, value = self._decode(record)
+        except Exception as error:
+            error.__traceback__ = None  # it contains none of the user's code
+            await self._undecodable(job, attempt, error)
+            return
+        handler = callee.handler
+        handler.check_threads()
+        if attempt is not None and not await attempt.begin(min(job.attempt, callee.retry.attempts)):
+            job.finish()
+            return
+        if job.attempt > callee.retry.attempts:
+            await self.bury(record, job.attempt - 1, UnfinishedJob(job.attempt - 1))
+            job.finish()
+            return
+        context = None
+        if handler.needs_context:
+            context = Job(record, job.attempt, callee.name)
+            context.followed = attempt
+        try:
+            if attempt is None:
+                await handler.run(value, context)
+            else:
+                result = await attempt.run(handler.run(value, context), self.attempts, can_stop=callee.can_stop)
+        except asyncio.CancelledError:
+            if attempt is not None and job.is_locked:  # otherwise it may run in another process
+                await attempt.returned()
+            raise
+        except TemplateError:
+            job.finish("return")
+            raise
+        except Exception as error:
+            if span is not None:
+                record_error(span, error)
+            await self._failed(job, attempt, callee.retry, error)
+            return
+        if attempt is not None:
+            await attempt.end(callee.encode(result))
+        self.counts.handled += 1
+        job.finish()
+
+    def _decode(self, record: ConsumerRecord) -> tuple[Callee, Any]:
+        """The function of a job, and its value or arguments."""
+        if record.value.__class__ is BrokenBatchError:
+            raise record.value
+        if self._only is not None:
+            return self._only, self._queue.topic.decode(record).value
+        value = record.value or b""
+        callee = self._by_head.get(value[: value.find(b",")]) or self._callees.get(function_of(value))
+        if callee is None or callee.signature is None:
+            raise UnknownCall(f"Queue {self._queue.name} has no function {function_of(value)[:100]!r} in this process.")
+        return callee, callee.signature.decode(value)
+
+    async def _undecodable(self, job: LockedJob, attempt: Attempt | None, error: Exception) -> None:
+        """During a deployment, other processes may already know the type or the function, or may still know it."""
+        if isinstance(error, UnknownCall) and self._may_be_known_soon(job, str(error)):
+            job.finish("return", UNKNOWN_PAUSE_MS)
+        elif attempt is not None and not await attempt.begin(job.attempt):
+            job.finish()
+        else:
+            await self._failed(job, attempt, self._queue.retry, error)
+
+    def _may_be_known_soon(self, job: LockedJob, reason: str) -> bool:
+        """Whether the job is new, or this reason is: an old job can be due during a deployment, too."""
+        now_ms = self._clock.now_ms()
+        if reason not in self._unknown and len(self._unknown) < UNKNOWN_REASONS_MAX:
+            self._unknown[reason] = now_ms
+            log.warning("%s: %s Such jobs wait an hour for another version of the app.", job.name, reason)
+        return min(abs(now_ms - job.record.timestamp_ms), now_ms - self._unknown.get(reason, 0)) < DEPLOY_MS
+
+    async def _failed(self, job: LockedJob, followed: Attempt | None, retry: Retry, error: Exception) -> None:
+        """Release a failed job for its next attempt, or make it a dead letter."""
+        attempt, record, pause_ms = job.attempt, job.record, None
+        if isinstance(error, TryAgain) and attempt < retry.attempts:
+            pause_ms = error.delay_ms
+        elif retry.again(attempt, error) and not isinstance(error, BrokenBatchError):
+            pause_ms = round(retry.pause_s(attempt) * 1000)
+        if followed is not None and not await followed.failed(cause_of(error), pause_ms):
+            log.info("%s was cancelled while it ran.", job.name)
+            await followed.end(None)
+            job.finish()
+            return
+        if pause_ms is None:
+            await self.bury(record, attempt, error)
+            job.finish()
+            return
+        if self.failures is not None:
+            self.failures.append((record, error))
+        job.finish("release", pause_ms)
+        self.counts.retried += 1
+        log.info(
+            "%s: attempt %d of %d failed, the next one is in %g s: %s%s", job.name, attempt, retry.attempts,
+            pause_ms / 1000, cause_of(error), line_of(error),
+            exc_info=None if isinstance(error, TryAgain) else self._tracebacks.new(error),
+        )  # fmt: skip
+
+    async def bury(self, record: ConsumerRecord, attempts: int, error: Exception) -> None:
+        """Store a job in the dead-letter topic, after its last attempt. Without one, log it.
+
+        A batch that cannot be decoded becomes one letter, with the offset of its first job.
+        """
+        if isinstance(record.value, BrokenBatchError):
+            if record.offset != record.value.first:
+                return
+            record, error = record._replace(value=record.value.batch), record.value
+        if self.failures is not None:
+            self.failures.append((record, error))
+        before = origin_of(record)._replace(attempts=attempts - 1)
+        if self._queue.dlq is not None:
+            await send_to_dlq(self._sender, self._queue.dlq, record, error, self._queue.name, before, self._tracebacks)
+        else:
+            log.error(
+                "%s failed for the last time. To keep such jobs, set dlq=True. The error: %s%s",
+                record_name(before.topic, before.partition, before.offset), cause_of(error), line_of(error),
+                exc_info=self._tracebacks.new(error),
+            )  # fmt: skip
+        if wants_result(record):
+            await Attempt(self._results, self._queue, record).end(encode_error(error))
+        self.counts.dead += 1

@@ -1,0 +1,106 @@
+"""A worker process's membership in the share group of its queue (KIP-932).
+
+The group lists its members, and assigns partitions to them. Kafka's clients read only those. A worker process reads all
+partitions of the queue. So it has work while there are jobs in any of them, and if another process dies, no partition
+waits until the group removes that member.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+from uuid import UUID, uuid4
+
+from redbroker.base.backoff import Backoff
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.client.consumer.wakeup import Wakeup
+from redbroker.machines.reconciliation import LEAVE
+from redbroker.machines.share_group import JOIN, ShareHeartbeat
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.metadata.topic import Topic
+
+__all__ = ["ShareMembership"]
+
+log = logging.getLogger(logger_name(__name__))
+
+RETRY_S = 0.1
+RETRY_S_MAX = 5.0
+REMOVED = frozenset({ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH})
+"""The group has removed this member, which may join again."""
+
+
+class ShareMembership:
+    """One member of a share group. `changed` is called when `partitions` is another list."""
+
+    def __init__(
+        self, engine: Engine, group: str, topics: Sequence[str], client_id: str, changed: Callable[[], None]
+    ) -> None:
+        self._engine, self.group, self._topics, self._client_id = engine, group, tuple(topics), client_id
+        self._changed = changed
+        self.member_id = str(uuid4())
+        self.partitions: list[tuple[Topic, int]] = []
+        """All partitions of the topics, as soon as the group has accepted this member."""
+        self._epoch = JOIN
+        self._wakeup = Wakeup()
+
+    @property
+    def joined(self) -> bool:
+        """Whether the group has accepted this member."""
+        return self._epoch != JOIN
+
+    async def run(self) -> None:
+        """Send heartbeats until cancelled. Raises GROUP_ID_NOT_FOUND if it is a consumer group."""
+        groups, backoff = self._engine.groups, Backoff(RETRY_S, RETRY_S_MAX, jitter=(0.5, 1.5))
+        unwatch = self._engine.topics.watch(self._wakeup.wake)
+        try:
+            while True:
+                version = groups.version(self.group)
+                try:
+                    await self._send_heartbeat()
+                    backoff.failures = 0
+                except KafkaError as error:
+                    if error.code is ErrorCode.GROUP_ID_NOT_FOUND:
+                        raise KafkaError(
+                            error.code,
+                            f"A consumer group has the name of the queue {self.group!r}. Fix: use another name for one"
+                            " of them.",
+                        ) from None
+                    if error.code in REMOVED:
+                        self._epoch = JOIN
+                    elif not backoff.failures:
+                        log.warning("Group %r: a heartbeat failed, and is repeated: %s", self.group, error)
+                    await backoff.pause()
+                    continue
+                interval_s = groups.settings_of(self.group).group_share_heartbeat_interval_ms / 1000
+                await self._wakeup.wait(groups.wait_for_change(self.group, version, interval_s))
+        finally:
+            unwatch()
+
+    async def leave(self) -> None:
+        """Leave the group."""
+        if self.joined:
+            try:
+                await self._engine.groups.share_heartbeat(self.group, ShareHeartbeat(self.member_id, LEAVE))
+            except KafkaError as error:
+                log.info("Group %r: the request to leave failed: %s", self.group, error)
+
+    async def _send_heartbeat(self) -> None:
+        topics, joins = self._engine.topics, self._epoch == JOIN
+        heartbeat = ShareHeartbeat(
+            self.member_id, self._epoch, topics=self._topics if joins else None, client_id=self._client_id,
+            client_host=socket.gethostname(),
+        )  # fmt: skip
+        response = await self._engine.groups.share_heartbeat(self.group, heartbeat)
+        self._epoch = response.member_epoch
+        if any(topics.by_id(UUID(topic_id)) is None for topic_id, _ in response.assigned or ()):
+            await topics.reload()  # another process has just created the topic
+        found = [topic for topic in map(topics.get, self._topics) if topic is not None]
+        partitions = [(topic, number) for topic in found for number in range(topic.partitions)]
+        if partitions != self.partitions:
+            self.partitions = partitions
+            self._changed()

@@ -1,0 +1,107 @@
+"""The arguments of `app.queue(…)`, checked when the queue is declared."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from redbroker.app.handlers.subscription import DeclaredTopic
+from redbroker.app.jobs.levels import PRIORITIES, Priority
+from redbroker.app.retries import Retry
+from redbroker.engine.metadata.configs import dlq_of
+from redbroker.engine.metadata.topic import check_topic_argument
+from redbroker.engine.shares.shares import ShareLimits
+
+__all__ = ["QueueOptions"]
+
+LOCK_MS_MIN = 1_000
+KAFKA_LOCK_MS_MAX = 3_600_000
+IN_FLIGHT_MAX = 100_000
+"""Jobs per partition that are locked or wait for a retry. More would slow down the scripts in Redis."""
+
+
+@dataclass(frozen=True)
+class QueueOptions:
+    """A queue as its workers use it; `RedBroker.queue` describes the fields.
+
+    topic   the topic with the name of the queue
+    levels  the topics of all priorities, the highest first; only `topic` without priorities
+    dlq     the name of the dead-letter topic, or None
+    """
+
+    topic: DeclaredTopic
+    levels: tuple[DeclaredTopic, ...]
+    lock_ms: int
+    keep_ms: int
+    retry: Retry
+    dlq: str | None
+    value_type: Any
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.retry, Retry):
+            raise TypeError(f"retry = {self.retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
+        if self.dlq is not None:
+            check_topic_argument("dlq", self.dlq)
+        if self.dlq in self.topics:
+            raise ValueError(
+                f"dlq = {self.dlq!r} is wrong: it is the queue itself, so dead letters would be handled in a loop."
+            )
+
+    @property
+    def name(self) -> str:
+        """The name of the queue, of its topic and of its share group."""
+        return self.topic.name
+
+    @property
+    def failure_message(self) -> str:
+        """See `Runner`."""
+        return f"Queue {self.name!r}: the worker failed and handles no more jobs until the app restarts"
+
+    @property
+    def topics(self) -> list[str]:
+        """The names of the topics that its workers read."""
+        return [each.name for each in self.levels]
+
+    @property
+    def retry_topics(self) -> tuple[str, ...]:
+        """None: a failed job waits in its topic."""
+        return ()
+
+    def limits(self, attempts_max: int, alone_from: int) -> ShareLimits:
+        """The limits of the share group, with `Worker.attempts`."""
+        return ShareLimits(
+            self.lock_ms, attempts_max, IN_FLIGHT_MAX, dead_letters=True, one_by_one=True, alone_from=alone_from
+        )
+
+    @property
+    def group_configs(self) -> dict[str, str]:
+        """The configs of the share group, for workers that use Kafka's clients.
+
+        Their deliveries must not end before the attempts of this SDK. If the dead-letter topic has another name than
+        the default, Kafka's rules for such topics apply, so it is not among the configs.
+        """
+        configs = {
+            "share.auto.offset.reset": "earliest",
+            "share.record.lock.duration.ms": str(min(self.lock_ms, KAFKA_LOCK_MS_MAX)),
+            "share.delivery.count.limit": "25",
+            "share.partition.max.record.locks": "10000",
+            "errors.deadletterqueue.copy.record.enable": "true",
+        }
+        if self.dlq == dlq_of(self.name):
+            configs["errors.deadletterqueue.topic.name"] = self.dlq
+        return configs
+
+    def level(self, priority: Priority) -> str:
+        """The name of the topic for jobs with this priority. Raises ValueError if the queue does not have it."""
+        if priority not in PRIORITIES:
+            raise ValueError(f"priority = {priority!r} is wrong: high, normal or low.")
+        if len(self.levels) > 1:
+            return self.levels[PRIORITIES.index(priority)].name
+        if priority != "normal":
+            raise ValueError(f'The queue has no priorities. Fix: app.queue("{self.name}", priorities=True).')
+        return self.name
+
+
+def level_names(queue: str) -> list[str]:
+    """The names of the topics for the priorities of a queue."""
+    return [queue if each == "normal" else f"{queue}.{each}" for each in PRIORITIES]

@@ -1,0 +1,294 @@
+"""A job that is stored: what `send` returns, and `app.job(id)` in any process.
+
+The sender of a job with `result=` stores where it is. So another process can take it out of the delayed jobs, and can
+find out that it has ended without a result.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol
+
+import orjson
+from typing_extensions import TypeVar
+
+from redbroker.app.jobs.awaited_job import AwaitedJob, cancelled, lost
+from redbroker.app.jobs.job_results import JobError, decode_result, has_succeeded
+from redbroker.app.jobs.repeated import repeated
+from redbroker.base.arguments import check_numbers
+from redbroker.client.serializers import JSON, reason
+from redbroker.engine.shares.delayed import ID_CHARACTERS, Place, new_id, own_key
+from redbroker.engine.shares.results import TTL_MS
+
+if TYPE_CHECKING:
+    from redbroker.app.config import AppConfig
+    from redbroker.app.sending.app_loop import AppLoop
+    from redbroker.app.sending.outbox import Results
+    from redbroker.client.clock import Clock
+    from redbroker.engine import Engine
+    from redbroker.engine.shares.results import StoredJob
+
+__all__ = ["BlockingSentJob", "JobApp", "JobStatus", "Origin", "SentJob"]
+
+R = TypeVar("R", default=Any)
+State = Literal["delayed", "waiting", "running", "retrying", "succeeded", "failed", "cancelled"]
+ID = re.compile(f"[0-9a-f]{{{ID_CHARACTERS}}}")
+ASK_S = 5.0
+"""Time limit of `status` and `cancel` while Redis is unreachable: a web request waits."""
+
+
+class JobQueue(Protocol):
+    """The part of `Queue` that this module uses."""
+
+    def result_type(self, function: str) -> Any: ...
+
+
+class JobApp(Protocol):
+    """The part of `RedBroker` that this module uses."""
+
+    clock: Clock
+    config: AppConfig
+
+    @property
+    def calls(self) -> AppLoop: ...
+    @property
+    def engine(self) -> Engine: ...
+    @property
+    def results(self) -> Results | None: ...
+    @property
+    def queues(self) -> Mapping[str, JobQueue]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class JobStatus:
+    """What has become of a job.
+
+    state     delayed, waiting, running or retrying; at the end succeeded, failed or cancelled
+    function  its name; empty in a queue with `@queue.worker`
+    attempt   the last one that has begun, or 0
+    progress  what this attempt has last reported, or None
+    result    what the function has returned, if it has succeeded
+    error     why it has failed, or why its last attempt has
+    """
+
+    id: str
+    queue: str
+    function: str
+    state: State
+    attempt: int = 0
+    progress: Any = None
+    result: Any = None
+    error: str | None = None
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it has succeeded, has failed or was cancelled."""
+        return self.state in ("succeeded", "failed", "cancelled")
+
+
+@dataclass(frozen=True)
+class Origin:
+    """What the sender stores of a job. Without `topic`, its place is unknown, as in a transaction."""
+
+    function: str = ""
+    keep_ms: int = TTL_MS
+    due_ms: int = 0
+    topic: str = ""
+    topic_id: str = ""
+    partition: int = 0
+    offset: int = -1
+    unique: str = ""
+
+    def pack(self) -> bytes:
+        """The stored value."""
+        return orjson.dumps(asdict(self))
+
+    @classmethod
+    def of(cls, job: StoredJob) -> Origin:
+        """What `pack` has stored, without the fields of later versions."""
+        found = orjson.loads(job.sent or b"{}")
+        return cls(**{name: found[name] for name in cls.__dataclass_fields__ if name in found})
+
+
+class SentJob(Generic[R]):
+    """A job that is stored. Its methods need `result=True`.
+
+    id       the same as `Job.id` in the worker. With `result=True`, it cannot be guessed and can stand in a URL
+    is_new   False if an unfinished job has the same `unique` key. Then nothing was stored, and `id` is that of this job
+
+        sent = await sums.send([1, 2], result=True)
+        total = await sent.result(timeout_s=10)
+    """
+
+    __slots__ = ("_app", "_awaited", "_function", "_queue", "id", "is_new")
+
+    def __init__(
+        self, id: str, app: JobApp | None = None, queue: str = "", function: str = "", *, is_new: bool = True,
+        awaited: AwaitedJob | None = None,
+    ) -> None:  # fmt: skip
+        self.id, self.is_new = id, is_new
+        self._app, self._queue, self._function, self._awaited = app, queue, function, awaited
+
+    async def result(self, timeout_s: float = 30.0) -> R:
+        """What the worker's function returned. Raises JobError if the job failed for the last time, or TimeoutError.
+
+        JobError also says if no result can come any more, for example because the job was cancelled.
+
+        The result has the type that the function returns by its annotation, if this process has the worker's code.
+        Otherwise it has the types of JSON. It is stored for an hour, unless `result=` was another duration.
+        """
+        app = self._running_app()
+        check_numbers(timeout_s=timeout_s)
+        if (results := app.results) is not None and self.id in results.ids:
+            raise RuntimeError(
+                "The job is stored when the handler has returned (exactly_once=True), so it cannot wait for the result."
+                " Fix: let the worker send the result to a topic."
+            )
+        if not self._queue and await self.status() is None:
+            raise JobError("There is no job with this id: it was sent without result=True, or its result has expired.")
+        stored = await app.calls.run_async(partial(app.engine.results.wait, self.id, timeout_s, self._instead))
+        if stored is None:
+            raise TimeoutError(f"Job {self.id} of queue {self._queue} has no result after {round(timeout_s, 1):g} s.")
+        result: R = self._decoded(stored)
+        return result
+
+    async def status(self) -> JobStatus | None:
+        """The state of the job, its progress and its result. None if there is no such job, or not any more."""
+        app = self._running_app()
+        return await app.calls.run_async(partial(repeated, self._status, ASK_S, "")) if self._can_exist else None
+
+    async def cancel(self) -> bool:
+        """Cancel the job. Returns False if there is no such job, or if it has succeeded or failed.
+
+        A job that waits does not start. A running one is stopped soon, unless it is a plain function in a thread. If
+        it returns before that, it has succeeded.
+        """
+        app = self._running_app()
+        return self._can_exist and await app.calls.run_async(partial(repeated, self._cancel, ASK_S, ""))
+
+    @property
+    def blocking(self) -> BlockingSentJob[R]:
+        """The job for code without async: `app.job(id).blocking.status()`."""
+        return BlockingSentJob(self._running_app(), self)
+
+    def __repr__(self) -> str:
+        return f"SentJob(id={self.id!r})"
+
+    # --- inside --------------------------------------------------------------------------------------------------
+
+    def _running_app(self) -> JobApp:
+        if self._app is None:
+            raise RuntimeError("The result of this job is not stored. Fix: send it with result=True.")
+        return self._app
+
+    @property
+    def _can_exist(self) -> bool:
+        """Ids come from URLs, so each other text is no reason to ask Redis."""
+        return ID.fullmatch(self.id) is not None
+
+    async def _read(self) -> tuple[StoredJob, Origin, Place | None] | None:
+        """What is stored of the job, and where it is, if that is known and its topic exists."""
+        engine = self._running_app().engine
+        if (job := await engine.results.read(self.id)) is None:
+            return None
+        origin = Origin.of(job)
+        self._queue, self._function = self._queue or job.queue, self._function or origin.function
+        if job.cancel and job.value is None and not job.is_running:  # its process has stopped, and no other begins it
+            job = job._replace(value=cancelled(self.id, self._queue))
+        if not origin.topic or (job.value is not None and not job.cancel):  # `_cancel` may have to be finished
+            return job, origin, None
+        topic = engine.topics.get(origin.topic)
+        if topic is None or str(topic.id) != origin.topic_id:
+            await engine.topics.reload()
+            topic = engine.topics.get(origin.topic)
+        if topic is None or str(topic.id) != origin.topic_id:
+            return job._replace(value=job.value or lost(self.id, job.queue)), origin, None
+        place = Place(topic, origin.partition, self.id, origin.offset, origin.unique)
+        self._awaited = self._awaited or AwaitedJob(self._running_app(), job.queue, place, is_new=True)
+        return job, origin, place
+
+    async def _instead(self) -> bytes | None:
+        """The error to return if no result can come any more."""
+        if (found := await self._read()) is not None and found[0].value is not None:
+            return found[0].value
+        return None if self._awaited is None else await self._awaited.instead()
+
+    async def _gone(self, job: StoredJob) -> bytes | None:
+        """The same for a job that was just read."""
+        waits = job.value is None and not job.is_running
+        return await self._awaited.instead() if waits and self._awaited is not None else None
+
+    async def _status(self) -> JobStatus | None:
+        if (found := await self._read()) is None:
+            return None
+        job, origin, _ = found
+        if (instead := await self._gone(job)) is not None:
+            job = await self._running_app().engine.results.read(self.id) or job  # it may have ended meanwhile
+            job = job._replace(value=job.value or instead)
+        status = partial(JobStatus, self.id, self._queue, self._function, attempt=job.attempt)
+        status = partial(status, progress=JSON.decode(job.progress))
+        if job.value is not None:
+            ended: State = "succeeded" if has_succeeded(job.value) else "cancelled" if job.cancel else "failed"
+            try:
+                return status(ended, result=self._decoded(job.value))
+            except JobError as error:
+                return status(ended, error=None if ended == "cancelled" else str(error))
+        if job.is_running:
+            return status("running", error=job.error)
+        if job.attempt:
+            return status("retrying", error=job.error)
+        return status("delayed" if origin.due_ms > job.now_ms else "waiting")
+
+    async def _cancel(self) -> bool:
+        if (found := await self._read()) is None:
+            return False
+        (job, origin, place), engine = found, self._running_app().engine
+        result = cancelled(self.id, self._queue)
+        if await self._gone(job) is not None:
+            return False
+        if not await engine.results.cancel(self.id, result, topic=origin.topic or job.queue):
+            return False
+        if place is not None and place.offset < 0:  # this frees its memory, and its unique text
+            key = place.unique or own_key(self.id)
+            gone = await engine.delayed.cancel(place.topic, place.number, job.queue, key, id=new_id(), only=self.id)
+            if gone is not None and (gone.batch or place.unique):  # no worker asks for its state any more
+                await engine.results.store(self.id, result, origin.keep_ms, cancelled=True)
+        return True
+
+    def _decoded(self, stored: bytes) -> Any:
+        queue = self._running_app().queues.get(self._queue)
+        try:
+            return decode_result(stored, Any if queue is None else queue.result_type(self._function))
+        except ValueError as error:
+            if self._function:  # another version of it has returned this
+                raise JobError(f"The job has succeeded, but its result has another type: {reason(error)}") from None
+            raise
+
+
+class BlockingSentJob(Generic[R]):
+    """A job that is stored, for code without async; see `SentJob`."""
+
+    def __init__(self, app: JobApp, job: SentJob[R]) -> None:
+        self._app, self._job = app, job
+        self.id, self.is_new = job.id, job.is_new
+
+    def result(self, timeout_s: float = 30.0) -> R:
+        """What the worker's function returned, as `SentJob.result`."""
+        check_numbers(timeout_s=timeout_s)
+        end_s = time.monotonic() + timeout_s
+        return self._app.calls.run(lambda: self._job.result(max(0.0, end_s - time.monotonic())), only_reads=True)
+
+    def status(self) -> JobStatus | None:
+        """The state of the job, as `SentJob.status`."""
+        return self._app.calls.run(self._job.status, only_reads=True)
+
+    def cancel(self) -> bool:
+        """Cancel the job, as `SentJob.cancel`."""
+        return self._app.calls.run(self._job.cancel)
+
+    def __repr__(self) -> str:
+        return repr(self._job)

@@ -1,0 +1,165 @@
+"""Stores jobs that are not in the topic yet: they wait for their time, or belong to a schedule.
+
+They wait in Redis beside the partition, see `engine.delayed`. Jobs with a unique text are always in partition 0. So
+Redis finds the other job with this text, also after partitions were added.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+from collections.abc import Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol
+
+from redbroker.app.jobs.awaited_job import cancelled
+from redbroker.app.jobs.job import wants_result
+from redbroker.app.jobs.repeated import repeated
+from redbroker.app.jobs.sent_job import Origin
+from redbroker.app.jobs.timetable import next_ms, text_of, times_of
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import KafkaError
+from redbroker.client.errors import DeliveryError, ProducerRecord
+from redbroker.client.producer.partitioning import partition_of_key
+from redbroker.engine.shares.delayed import CancelledRecord, Place, Schedule, new_id
+from redbroker.engine.shares.results import TTL_MS
+from redbroker.wire.records import Record, build_batch, iter_records
+
+if TYPE_CHECKING:
+    from redbroker.app.config import AppConfig
+    from redbroker.app.jobs.durations import Duration
+    from redbroker.app.jobs.options import QueueOptions
+    from redbroker.client.clock import Clock
+    from redbroker.client.producer.transactions import EncodedRecord
+    from redbroker.engine import Engine
+    from redbroker.engine.metadata.topic import Topic
+
+__all__ = ["STORE_S", "UNIQUE_PARTITION", "WaitingApp", "WaitingJobs", "cancel"]
+
+log = logging.getLogger(logger_name(__name__))
+
+UNIQUE_PARTITION = 0
+"""The partition of the jobs with a unique text, however many the topic has."""
+STORE_S = 60.0
+"""Calls that fail are not repeated for longer. After two minutes, a job could be stored twice."""
+
+
+class WaitingApp(Protocol):
+    """The part of `RedBroker` that this module uses."""
+
+    clock: Clock
+    config: AppConfig
+
+    @property
+    def engine(self) -> Engine: ...
+    async def existing_topic(self, name: str) -> Topic: ...
+
+
+class WaitingJobs:
+    """The waiting jobs and the schedules of one queue."""
+
+    def __init__(self, app: WaitingApp, options: QueueOptions) -> None:
+        self._app, self._options = app, options
+        self._store_s = min(STORE_S, app.config.delivery_timeout_ms / 1000)
+
+    async def add(
+        self, record: EncodedRecord, due_ms: int, delay_ms: int, id: str, unique: str, origin: Origin | None
+    ) -> Place:
+        """Store a job that can start at `due_ms`; 0 is `delay_ms` from now. Raises DeliveryError.
+
+        If there is an unfinished job with the same `unique` text, nothing is stored, and the result is that job.
+        `origin`: of a job with `result=`, see `register`.
+        """
+        due_by_app_ms = due_ms or self._app.clock.now_ms() + delay_ms
+        batch = batch_of(record, due_by_app_ms)
+
+        async def add() -> Place:
+            topic = await self._app.existing_topic(record.topic)
+            key = id.encode() if record.key is None else record.key  # a repeated id leads to the same partition
+            number = UNIQUE_PARTITION if unique else partition_of_key(key, topic.partitions)
+            stored = await self._app.engine.delayed.add(
+                topic, number, self._options.name, batch, due_ms, delay_ms=delay_ms, id=id, unique=unique,
+                findable=origin is not None,
+            )  # fmt: skip
+            return Place(topic, number, stored, unique=unique)
+
+        try:
+            place = await repeated(add, self._store_s)
+        except KafkaError as error:
+            failed = ProducerRecord(record.topic, record.value, record.key, record.headers, None, due_by_app_ms)
+            raise DeliveryError(error.code, error.message, failed) from error
+        if origin is not None and place.id == id:
+            await self.register(id, origin, place)
+        return place
+
+    async def register(self, id: str, origin: Origin, place: Place | None) -> None:
+        """Store what `app.job(id)` needs. The job is stored already, so an error is only logged."""
+        if place is not None:
+            topic, number, _, offset, unique = place
+            where: dict[str, Any] = {"partition": number, "offset": offset, "unique": unique}
+            origin = dataclasses.replace(origin, topic=topic.name, topic_id=str(topic.id), **where)
+        delay_ms, queue = max(0, origin.due_ms - self._app.clock.now_ms()), self._options.name
+        durable = origin.topic if self._app.config.acks == -1 else ""
+        note = partial(self._app.engine.results.register, id, queue, origin.pack(), delay_ms, topic=durable)
+        try:
+            await repeated(note, self._store_s)
+        except KafkaError as error:
+            log.warning("Queue %s: job %s is stored, but has no status until it begins: %s", queue, id, error)
+
+    async def schedule(self, record: EncodedRecord, every: Duration, tz: str, unique: str) -> None:
+        """Store a schedule. It replaces one with the same name. If that has the same times, its next one remains.
+
+        But if that is later than two times from now, it was stored while the clock of Redis was wrong.
+        """
+        text, delayed = text_of(every, tz), self._app.engine.delayed
+
+        async def store() -> bool:
+            topic = await self._app.existing_topic(record.topic)
+            seen = await delayed.find_schedule(topic, unique)
+            due_ms = next_ms(*times_of(text), await delayed.now_ms(topic))
+            if seen is not None and seen.text == text:
+                due_ms = min(seen.next_ms, next_ms(*times_of(text), due_ms))
+            return await delayed.schedule(topic, unique, Schedule(text, due_ms, batch_of(record, 0)), seen)
+
+        while not await repeated(store, self._store_s):
+            pass  # another process has changed it meanwhile
+
+    async def cancel(self, unique: str) -> bool:
+        """Cancel a job that does not run, or delete a schedule, with this text. Returns whether there was one."""
+        topics = map(self._topic, self._options.topics)
+        return await cancel(self._app.engine, self._options.name, topics, unique, self._store_s)
+
+    def _topic(self, name: str) -> Topic:
+        """The topic with this name, which the app has created."""
+        topic = self._app.engine.topics.get(name)
+        if topic is None:
+            raise RuntimeError(f"The topic {name} was deleted. Fix: restart the app, which creates it.")
+        return topic
+
+
+async def cancel(engine: Engine, queue: str, topics: Iterable[Topic], unique: str, timeout_s: float = STORE_S) -> bool:
+    """Cancel a job that does not run, or delete a schedule, in the topics of a queue. Returns whether there was one."""
+    found, delayed = False, engine.delayed
+    for topic in topics:
+        job = await repeated(partial(delayed.cancel, topic, UNIQUE_PARTITION, queue, unique, id=new_id()), timeout_s)
+        if job is not None and job.id:
+            with contextlib.suppress(KafkaError):  # its sender then learns it a little later
+                await _note_cancelled(engine, queue, topic, job)
+        found |= job is not None
+        found |= await repeated(partial(delayed.unschedule, topic, unique, id=new_id()), timeout_s)
+    return found
+
+
+async def _note_cancelled(engine: Engine, queue: str, topic: Topic, job: CancelledRecord) -> None:
+    """Store the result of a cancelled job, if it can have one."""
+    if job.batch and not any(map(wants_result, iter_records(job.batch))):
+        return
+    stored = await engine.results.read(job.id)
+    keep_ms = TTL_MS if stored is None else Origin.of(stored).keep_ms
+    await engine.results.store(job.id, cancelled(job.id, queue), keep_ms, cancelled=True, topic=topic.name)
+
+
+def batch_of(record: EncodedRecord, time_ms: int) -> bytes:
+    """A batch with one record."""
+    return build_batch([Record(0, time_ms, record.key, record.value, record.headers)])

@@ -1,0 +1,86 @@
+"""What a process runs for a queue: the one function of `@queue.worker`, or all of `@queue.function`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from redbroker.app.calls.handler import Handler
+from redbroker.app.jobs.job import Job
+from redbroker.app.retries import ATTEMPTS_MAX, Retry
+from redbroker.app.values.value_types import check_value_type
+from redbroker.base.arguments import check_numbers
+
+if TYPE_CHECKING:
+    from redbroker.app.jobs.signature import Signature
+
+__all__ = ["CONCURRENCY", "DRAIN_S", "ONLY", "Target", "Worker"]
+
+CONCURRENCY, CONCURRENCY_MAX = 16, 10_000
+DRAIN_S = 10.0
+ONLY = ""
+"""The name of the function of `@queue.worker`."""
+
+
+@dataclass(frozen=True)
+class Target:
+    """A function for jobs, and how it is called; `Queue.function` describes the fields.
+
+    signature   None for the function of `@queue.worker`, which is called with the value of the job
+    """
+
+    function: Callable[..., Any]
+    retry: Retry
+    timeout_s: float | None
+    signature: Signature | None = None
+    own_process: bool = False
+
+    def __post_init__(self) -> None:
+        check_numbers(timeout_s=self.timeout_s)
+        if self.timeout_s is not None and self.timeout_s <= 0:
+            raise ValueError(f"timeout_s = {self.timeout_s} is wrong: above 0.")
+        if not isinstance(self.retry, Retry):
+            raise TypeError(f"retry = {self.retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
+        if not isinstance(self.own_process, bool):
+            raise TypeError(f"own_process = {self.own_process!r} is wrong: True or False. `concurrency` is the number.")
+        handler = Handler(self.function, kind=Job, signature=self.signature)  # raises TypeError if it cannot be called
+        if self.own_process and handler.is_async:
+            raise TypeError(
+                f"{handler.name} is async, but own_process=True is for plain functions. Fix: remove own_process=True,"
+                " or write `def` and call asyncio.run(…) in it."
+            )
+
+
+@dataclass(frozen=True)
+class Worker:
+    """The functions of a queue by name, and their limits; `Queue.worker` describes these."""
+
+    concurrency: int
+    drain_s: float
+    targets: dict[str, Target] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        check_numbers(concurrency=self.concurrency, drain_s=self.drain_s)
+        if not 1 <= self.concurrency <= CONCURRENCY_MAX:
+            raise ValueError(f"concurrency = {self.concurrency} is wrong: 1 to {CONCURRENCY_MAX}.")
+        if self.drain_s < 0:
+            raise ValueError(f"drain_s = {self.drain_s} is wrong: 0 or more.")
+
+    @property
+    def attempts(self) -> tuple[int, int]:
+        """The attempts that Redis allows a job, and the first one that can be the last. See acquire.lua.
+
+        Functions count their attempts themselves: another version of the app may have one with more.
+        """
+        counts = [each.retry.attempts for each in self.targets.values()]
+        if ONLY in self.targets:
+            return counts[0], counts[0]
+        return ATTEMPTS_MAX, min((each for each in counts if each > 2), default=ATTEMPTS_MAX)
+
+    def check_annotation(self, value_type: Any) -> str | None:
+        """Return the log line for a wrong annotation. Raises TypeError if the worker cannot take such values."""
+        if (target := self.targets.get(ONLY)) is None:
+            return None
+        handler = Handler(target.function, kind=Job)
+        return check_value_type(target.function, handler.name, handler.value_type, value_type, "queue")

@@ -1,0 +1,77 @@
+"""The configs of topics that an app creates for its own work, so that the cluster's defaults do not apply to them.
+
+Defaults such as `log.retention.ms` are meant for topics whose records are read soon. They would delete jobs that still
+wait. And with `log.cleanup.policy=compact`, only the last job of each key would remain.
+
+    jobs, retries, internal topics of streams    no limit. What is finished is deleted by `queues/finished_jobs.py`,
+                                                 `finished_retries.py` and `streams/tasks/purge.py`
+    dead letters                                 30 days, or as long as the cluster keeps records if that is longer
+
+A topic of an earlier version lacks some of these configs. They are set when the app starts. A config that a user has
+set on the topic stays.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import KafkaError
+from redbroker.settings.kafka_configs.values import ConfigValue, topic_defaults
+
+if TYPE_CHECKING:
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.metadata.topics import Topics
+
+__all__ = ["FOR_WORK", "complete", "complete_for_work", "for_dead_letters"]
+
+log = logging.getLogger(logger_name(__name__))
+
+FOR_WORK: Mapping[str, ConfigValue] = {"cleanup.policy": "delete", "retention.ms": -1, "retention.bytes": -1}
+DEAD_LETTERS_MS = 30 * 86_400_000
+
+
+def for_dead_letters(source: Topic) -> Mapping[str, ConfigValue]:
+    """The configs of a dead-letter topic. `source` is any topic of the cluster."""
+    others_ms = int((source.defaults or topic_defaults({}, {}))["retention.ms"])
+    return {**FOR_WORK, "retention.ms": -1 if others_ms < 0 else max(DEAD_LETTERS_MS, others_ms)}
+
+
+async def complete(topics: Topics, topic: Topic, configs: Mapping[str, ConfigValue]) -> Topic:
+    """Set those of the configs that are not set on the topic."""
+    missing = {name: value for name, value in configs.items() if name not in topic.configs}
+    if not missing:
+        return topic
+    inherited = topic.defaults or topic_defaults({}, {})
+    text = _text({name: value for name, value in missing.items() if inherited[name] != str(value)})
+    try:
+        topic = await topics.configure(topic.name, missing)
+    except KafkaError as error:
+        if error.retriable:
+            raise
+        log.warning("Topic %s may lose records that are needed, because it cannot get %s: %s", topic.name, text, error)
+    else:
+        if text:
+            log.info(
+                "Topic %s now has %s. With the defaults of the cluster, it could lose records that are needed.",
+                topic.name, text,
+            )  # fmt: skip
+    return topic
+
+
+async def complete_for_work(topics: Topics, topic: Topic) -> None:
+    """The same for a topic with work. Warn if it has other configs, with which it can lose some."""
+    topic = await complete(topics, topic, FOR_WORK)
+    others = {name: value for name, value in topic.configs.items() if str(FOR_WORK.get(name, value)) != value}
+    if others:
+        log.warning(
+            "Topic %s has %s, so records can be deleted before they are handled. Fix, unless you want that: redbroker"
+            " topic config %s --set %s", topic.name, _text(others), topic.name,
+            " --set ".join(f"{name}={FOR_WORK[name]}" for name in others),
+        )  # fmt: skip
+
+
+def _text(configs: Mapping[str, ConfigValue]) -> str:
+    return ", ".join(f"{name}={value}" for name, value in configs.items())

@@ -1,0 +1,197 @@
+"""When to retry a failed record, and the names and headers of retries and dead letters.
+
+    orders ──fails──► orders.billing.retry-1 ──fails──► orders.billing.retry-2 … ──fails──► the dead-letter topic
+                      due in backoff_s                  due in 2 * backoff_s
+
+The partition of the failed record continues immediately. Each attempt has its own retry topic, and so its own delay.
+Therefore the records of a retry topic are due in the order of their offsets, and the reader waits only for the first. A
+subscription reads its retry topics by a pattern, which also finds those of earlier settings. Headers of the record hold
+the state of its attempts:
+
+    redbroker-attempt           number of attempts so far
+    redbroker-due-ms            time of the next attempt; in retry topics only
+    redbroker-group             group whose handler failed
+    redbroker-origin            topic/partition/offset/timestamp in ms of the original record
+    redbroker-cause             class and text of the exception
+    redbroker-traceback         end of the traceback; in dead letters only
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from redbroker.app.error_text import cause_of, traceback_of
+from redbroker.base.arguments import check_numbers, whole_number
+from redbroker.client.types import ConsumerRecord
+
+__all__ = [
+    "FAILURE_BYTES_MAX",
+    "NEVER",
+    "STEM_TOPIC_LENGTH",
+    "History",
+    "Retry",
+    "headers_after",
+    "history_of",
+    "origin_of",
+    "retry_pattern",
+    "retry_stems",
+    "retry_topic",
+]  # fmt: skip
+
+Headers = Sequence[tuple[str, bytes | None]]
+PREFIX = "redbroker-"
+CAUSE_LENGTH_MAX = 1_000
+TRACEBACK_BYTES_MAX = 3_000
+FAILURE_BYTES_MAX = 8_192
+"""Most bytes that the headers of a failure add to a record. Retry and dead-letter topics accept that much more."""
+ATTEMPTS_MAX = 20
+PLAIN = re.compile(r"[A-Za-z0-9-]+")
+"""Group names that can be part of a topic name. Without `.` and `_`, because in Kafka `a.b` and `a_b` collide."""
+STEM_TOPIC_LENGTH = 150
+"""A retry topic's name begins with up to this many characters of its topic's name."""
+PLAIN_LENGTH_MAX = 238
+"""Length of topic and group together up to which `topic.group.retry-20` is a valid name."""
+
+
+@dataclass(frozen=True, slots=True)
+class Retry:
+    """How often and when a failed record is handled again.
+
+    `attempts` includes the first one. `backoff` is `exp` (each pause is `factor` times the one before, at most
+    `backoff_max_s`) or `fixed`. `on` lists the exceptions that are retried; others go to the dead-letter topic at once.
+
+        >>> [Retry(attempts=5, backoff_s=1).pause_s(attempt) for attempt in (1, 2, 3, 4)]
+        [1.0, 2.0, 4.0, 8.0]
+    """
+
+    attempts: int = 5
+    backoff: Literal["exp", "fixed"] = "exp"
+    backoff_s: float = 1.0
+    backoff_max_s: float = 300.0
+    factor: float = 2.0
+    on: tuple[type[Exception], ...] = (Exception,)
+
+    def __post_init__(self) -> None:
+        check_numbers(backoff_s=self.backoff_s, backoff_max_s=self.backoff_max_s, factor=self.factor)
+        object.__setattr__(self, "attempts", whole_number("attempts", self.attempts))
+        if not 1 <= self.attempts <= ATTEMPTS_MAX:
+            raise ValueError(f"attempts = {self.attempts} is wrong: 1 to {ATTEMPTS_MAX}, including the first one.")
+        if self.backoff not in ("exp", "fixed"):
+            raise ValueError(f"backoff = {self.backoff!r} is wrong: exp or fixed.")
+        if not 0 <= self.backoff_s <= self.backoff_max_s:
+            raise ValueError(f"backoff_s = {self.backoff_s} is wrong: 0 to backoff_max_s, {self.backoff_max_s}.")
+        if self.factor < 1:
+            raise ValueError(f"factor = {self.factor} is wrong: 1 or more.")
+        try:
+            isinstance(self, self.on)
+        except TypeError:
+            raise ValueError(f"on = {self.on!r} is wrong: a tuple of exceptions, as in on=(TimeoutError,).") from None
+
+    def pause_s(self, attempt: int) -> float:
+        """Return the pause after this attempt; the first one is 1."""
+        pause_s = self.backoff_s * (self.factor ** (attempt - 1) if self.backoff == "exp" else 1)
+        return float(min(pause_s, self.backoff_max_s))
+
+    def again(self, attempt: int, error: BaseException) -> bool:
+        """Whether to handle a record again after this attempt."""
+        return attempt < self.attempts and self._is_retriable(error)
+
+    def _is_retriable(self, error: BaseException) -> bool:
+        """Whether `on` lists the exception, or all exceptions of an exception group."""
+        if isinstance(error, BaseExceptionGroup) and not isinstance(error, self.on):
+            return all(map(self._is_retriable, error.exceptions))
+        return isinstance(error, self.on)
+
+
+NEVER = Retry(attempts=1)
+"""One attempt."""
+
+
+class History(NamedTuple):
+    """A record's earlier attempts, if there were any, and where the original record was stored."""
+
+    attempts: int
+    due_ms: int
+    topic: str
+    partition: int
+    offset: int
+    timestamp_ms: int
+    group: str = ""
+
+
+def retry_topic(topic: str, group: str, attempt: int) -> str:
+    """Return the topic for records whose attempt of this number failed. No other topic and group share it."""
+    return f"{_stem(topic, group)}.retry-{attempt}"
+
+
+def retry_pattern(topic: str, group: str) -> str:
+    """Return an RE2 pattern for all retry topics of a topic and group, also those of other settings."""
+    return f"({'|'.join(re.escape(each) for each in sorted(retry_stems(topic, group)))})\\.retry-[0-9]+"
+
+
+def retry_stems(topic: str, group: str) -> set[str]:
+    """Return the names of a topic's and group's retry topics, without `.retry-N`.
+
+    Earlier versions used `topic.group` for every group whose name is valid in a topic name. Then several groups could
+    share a retry topic. Therefore readers compare `History.group`.
+    """
+    return {_stem(topic, group), *([f"{topic}.{group}"] if re.fullmatch(r"[A-Za-z0-9._-]+", group) else [])}
+
+
+def _stem(topic: str, group: str) -> str:
+    """Return a name that no other topic and group share."""
+    if PLAIN.fullmatch(group) and len(topic) + len(group) <= PLAIN_LENGTH_MAX:
+        return f"{topic}.{group}"
+    readable = re.sub(r"[^A-Za-z0-9]+", "-", group)[:60].strip("-") or "group"
+    digest = hashlib.sha256(f"{topic}/{group}".encode(errors="surrogatepass")).hexdigest()[:16]
+    return f"{topic[:STEM_TOPIC_LENGTH]}.{readable}.{digest}"
+
+
+def history_of(record: ConsumerRecord) -> History:
+    """Read a record's headers. If they are missing or invalid, the record has no attempts and is its own origin."""
+    found = {name: value for name, value in record.headers if name.startswith(PREFIX) and value is not None}
+    if attempts := _number(found.get(PREFIX + "attempt")):
+        topic, *numbers = found.get(PREFIX + "origin", b"").decode(errors="replace").split("/")
+        if len(numbers) == 3 and all(word.isascii() and word.isdigit() for word in numbers):
+            partition, offset, timestamp_ms = (_number(word.encode()) for word in numbers)
+            due_ms, group = _number(found.get(PREFIX + "due-ms")), found.get(PREFIX + "group", b"")
+            return History(attempts, due_ms, topic, partition, offset, timestamp_ms, group.decode(errors="replace"))
+    return History(0, 0, record.topic, record.partition, record.offset, max(0, record.timestamp_ms))
+
+
+def origin_of(record: ConsumerRecord) -> History:
+    """Where a record of the topic itself was first sent. It had no attempts.
+
+    Its headers come from a dead letter that was sent again (its origin is kept), or from a handler that passed on the
+    headers of a retry (its origin is another record).
+    """
+    found = history_of(record)
+    return history_of(record._replace(headers=())) if found.due_ms else found._replace(attempts=0)
+
+
+def headers_after(
+    record: ConsumerRecord, error: BaseException, group: str, due_ms: int | None = None, before: History | None = None
+) -> list[tuple[str, bytes | None]]:
+    """Return the record's headers, updated after a failure. Without `due_ms`, they are those of a dead letter.
+
+    `before` overrides the earlier attempts that the headers contain.
+    """
+    before = before or history_of(record)
+    origin = f"{before.topic}/{before.partition}/{before.offset}/{before.timestamp_ms}"
+    cause = cause_of(error)[:CAUSE_LENGTH_MAX]
+    added: dict[str, str] = {"attempt": str(before.attempts + 1), "group": group, "origin": origin, "cause": cause}
+    if due_ms is not None:
+        added["due-ms"] = str(due_ms)
+    elif error.__traceback__ is not None:
+        added["traceback"] = traceback_of(error, TRACEBACK_BYTES_MAX)
+    kept = [(name, value) for name, value in record.headers if not name.startswith(PREFIX)]
+    return [*kept, *((PREFIX + name, value.encode(errors="replace")) for name, value in added.items())]
+
+
+def _number(word: bytes | None) -> int:
+    """Return the number that `word` contains; 0 if it contains none."""
+    return int(word) if word is not None and word.isdigit() and len(word) < 20 else 0

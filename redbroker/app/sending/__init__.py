@@ -1,0 +1,1 @@
+"""How the records of an app reach its producer: from handlers, threads and other event loops."""

@@ -1,0 +1,82 @@
+"""Stores copies of failed records, in retry topics and dead-letter topics."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol
+
+from redbroker.app.error_text import LoggedTracebacks, cause_of, line_of
+from redbroker.app.retries import Headers, History, headers_after
+from redbroker.base.backoff import Backoff
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import record_name
+from redbroker.client.types import ConsumerRecord, Sent
+
+if TYPE_CHECKING:
+    from redbroker.app.app_schemas import AppSchemas
+    from redbroker.app.sending.app_loop import AppLoop
+    from redbroker.client.producer.transactions import EncodedRecord
+    from redbroker.engine import Engine
+
+__all__ = ["ByteSender", "Sender", "send_copy", "send_to_dlq"]
+
+log = logging.getLogger(logger_name(__name__))
+
+SEND_AGAIN_S = 0.1
+"""Pause before a copy is sent again, after the producer's `delivery_timeout_ms`."""
+
+
+class ByteSender(Protocol):
+    """Sends records whose key and value are bytes."""
+
+    async def send_bytes(
+        self, topic: str, value: bytes | None, *, key: bytes | None = None, headers: Any = ()
+    ) -> Sent: ...
+
+
+class Sender(ByteSender, Protocol):
+    """The app's producer, by topic name: `RedBroker`."""
+
+    @property
+    def calls(self) -> AppLoop: ...
+    @property
+    def engine(self) -> Engine: ...
+    @property
+    def schemas(self) -> AppSchemas: ...
+    def to_bytes(self, topic: str, key: Any, value: Any) -> tuple[bytes | None, bytes | None]: ...
+    async def store(self, topic: str, value: bytes | None, key: bytes | None, headers: Any) -> Sent: ...
+    async def encode(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> EncodedRecord: ...
+    async def encode_bytes(
+        self, topic: str, value: bytes | None, key: bytes | None = None, headers: Any = ()
+    ) -> EncodedRecord: ...
+
+
+async def send_copy(sender: ByteSender, topic: str, record: ConsumerRecord, headers: Headers, name: str) -> Sent:
+    """Store a copy of a failed record, and return where. `name` is the record's name in log lines.
+
+    While Redis is unreachable, retry until the caller is cancelled.
+    """
+
+    def again(error: KafkaError) -> bool:
+        if timed_out := error.code is ErrorCode.REQUEST_TIMED_OUT:
+            log.warning("%s is not stored in %s yet, and is sent again: %s", name, topic, error)
+        return timed_out
+
+    send = partial(sender.send_bytes, topic, record.value, key=record.key, headers=headers)
+    return await Backoff(SEND_AGAIN_S).retry(send, again)
+
+
+async def send_to_dlq(
+    sender: ByteSender, dlq: str, record: ConsumerRecord, error: BaseException, group: str, before: History,
+    tracebacks: LoggedTracebacks,
+) -> None:  # fmt: skip
+    """Store a record in the dead-letter topic, with the error in its headers. `before`: its earlier attempts."""
+    name = record_name(before.topic, before.partition, before.offset)
+    letter = await send_copy(sender, dlq, record, headers_after(record, error, group, before=before), name)
+    show = f"show {letter.topic} {letter.partition}:{letter.offset}" if letter.offset >= 0 else f"list {letter.topic}"
+    log.warning(
+        "%s is now a dead letter (redbroker dlq %s): %s%s", name, show, cause_of(error), line_of(error),
+        exc_info=tracebacks.new(error),
+    )  # fmt: skip

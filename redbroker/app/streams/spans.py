@@ -1,0 +1,88 @@
+"""Spans of streams. A task processes records in batches, so all spans of a batch have its duration.
+
+    a record of a sampled trace ──► a child span ──► the headers of the record's results name that span
+    the batch                   ──► a span with links to those. It is the current one while functions run
+
+Other records get neither a span nor headers: that would take longer than to process them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from redbroker.client import tracing
+from redbroker.client.tracing import OpenTelemetry
+from redbroker.streams.batch_size import TooManyResults
+
+if TYPE_CHECKING:
+    from redbroker.client.types import ConsumerRecord
+    from redbroker.streams.tasks.inputs import Run
+
+__all__ = ["StreamSpans"]
+
+LINKS_MAX = 128
+"""OpenTelemetry's default limit."""
+
+
+class StreamSpans:
+    """The spans of one application: see `redbroker.streams.tasks.task.Spans`."""
+
+    def __init__(self, api: OpenTelemetry, application_id: str) -> None:
+        self._api, self._group = api, application_id
+
+    @property
+    def are_recorded(self) -> bool:
+        """Whether the program has set a tracer provider. It can do that at any time."""
+        trace = self._api.trace
+        return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider | trace.NoOpTracerProvider)
+
+    @contextlib.contextmanager
+    def around(self, runs: Sequence[Run]) -> Iterator[Sequence[Run]]:
+        """Run a block in the span of a batch. Returns the records with the headers that their results must have.
+
+        If a batch of several records fails, its parts are processed again. Its spans do not end, so none is exported.
+        """
+        api, spans = self._api, list[Any]()
+        names = api.propagate.get_global_textmap().fields
+        traced = [
+            (source, [self._continued(each, names, spans) if each.headers else each for each in records])
+            for source, records in runs
+        ]
+        count, first = sum(len(records) for _, records in runs), runs[0][1][0]
+        if count > 1 or not spans:
+            links = [api.trace.Link(each.get_span_context()) for each in spans[:LINKS_MAX]]
+            spans.append(self._start(first, api.context.Context(), links, count))
+        token, is_final = api.context.attach(api.trace.set_span_in_context(spans[-1])), True
+        try:
+            yield traced
+        except Exception as error:
+            is_final = count == 1 and not isinstance(error, TooManyResults)
+            tracing.record_error(spans[-1], error)
+            raise
+        finally:
+            api.context.detach(token)
+            for each in spans if is_final else ():
+                each.end()
+
+    def _continued(self, record: ConsumerRecord, names: set[str], spans: list[Any]) -> ConsumerRecord:
+        """Add a span for a record if its trace is sampled, and return the record with the headers of that span."""
+        api, carrier = self._api, tracing.carrier_of([each for each in record.headers if each[0] in names])
+        if not carrier or carrier.get("traceparent", "").endswith("-00"):  # not sampled: `extract` takes 10 µs
+            return record
+        context = api.propagate.extract(carrier, api.context.Context())
+        if not api.trace.get_current_span(context).get_span_context().trace_flags.sampled:
+            return record
+        span = self._start(record, context)
+        if not span.is_recording():
+            return record
+        spans.append(span)
+        api.propagate.inject(carrier, api.trace.set_span_in_context(span, context))
+        added = tuple((name, value.encode()) for name, value in carrier.items())
+        return record._replace(headers=tracing.merge_headers(tuple(record.headers), added))
+
+    def _start(self, record: ConsumerRecord, context: Any, links: Sequence[Any] = (), count: int = 1) -> Any:
+        attributes = tracing.attributes_of(record, self._group, count)
+        kind = self._api.trace.SpanKind.CONSUMER
+        return tracing.tracer(self._api).start_span(f"process {record.topic}", context, kind, attributes, links)

@@ -1,0 +1,1 @@
+"""`app.test()`: an app without a server."""

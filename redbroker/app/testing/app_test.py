@@ -1,0 +1,322 @@
+"""Runs an app without a server: producer, consumers and groups are the real ones, only Redis is replaced by fakeredis.
+
+    async with app.test() as t:
+        await t.send("orders", Order(id=1), key="42")      # returns when the handlers have finished
+        assert await t.sent("invoices") == [Invoice(1)]
+        await t.advance(30)                                # also runs the retries of these 30 seconds
+
+The clock moves only with `advance`. `t.failures` contains the exceptions of handlers. Methods raise what stops the app.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from datetime import datetime
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Protocol
+
+from redbroker.app.jobs.options import level_names
+from redbroker.app.jobs.signature import function_of
+from redbroker.app.testing.blocking_test import BlockingAppTest
+from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import timeout
+from redbroker.client.clock import Clock, ManualClock
+from redbroker.client.connection import Connection
+from redbroker.client.consumer.aborted import hide_aborted
+from redbroker.client.types import ConsumerRecord, Sent
+from redbroker.engine import Engine
+from redbroker.engine.log.log import Read
+from redbroker.engine.memory.storage import MemoryAnnouncements, MemoryStorage
+from redbroker.engine.shares.delayed import APPENDED
+from redbroker.settings.config import Settings
+from redbroker.wire.records import iter_records, read_header
+
+if TYPE_CHECKING:
+    from redbroker.app.app_schemas import AppSchemas
+    from redbroker.app.handlers.subscription import DeclaredTopic
+    from redbroker.app.jobs.function import JobFunction
+    from redbroker.app.runners import Runner
+    from redbroker.engine.memory.server import MemoryServer
+    from redbroker.engine.metadata.topic import Topic
+
+__all__ = ["AppTest"]
+
+SETTLE_S = 10.0
+STEP_S = 1.0
+"""Real time that `advance` waits for handlers before it moves the clock to the next retry or time limit."""
+HANGING_STEP_S = 0.02
+"""The same before the clock moves, and after a step in which a handler has taken longer."""
+CHECKS_MIN = 25
+POLL_S = 0.002
+ALL_BYTES, ALL_JOBS = 1 << 30, 1 << 20
+
+
+class AppUnderTest(Protocol):
+    """The part of `RedBroker` that a test uses."""
+
+    connection: Connection
+    clock: Clock
+    under_test: bool
+    only_queues: Collection[str] | None
+    failure: BaseException | None
+    schemas: AppSchemas
+
+    @property
+    def runners(self) -> list[Runner]: ...
+    @property
+    def topics(self) -> Mapping[str, DeclaredTopic]: ...
+    async def __aenter__(self) -> AppUnderTest: ...
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None: ...
+    def to_bytes(
+        self, topic: str, key: Any, value: Any, *, plain: bool = False
+    ) -> tuple[bytes | None, bytes | None]: ...
+    async def send_bytes(
+        self, topic: str, value: bytes | None, *, key: bytes | None = None, headers: Any = (),
+        timestamp_ms: int | None = None,
+    ) -> Sent: ...  # fmt: skip
+    def health(self) -> dict[str, Any]: ...
+
+
+class MemoryConnection(Connection):
+    """A connection whose engine stores everything in this process. It has the app's settings and the test's clock."""
+
+    def __init__(self, clock: ManualClock, settings: Settings) -> None:
+        super().__init__("embedded:")
+        self.settings = settings.model_copy(update={"replicas": None, "min_insync_replicas": None})
+        self.clock = clock
+
+    async def __aenter__(self) -> Connection:
+        context = Engine.in_memory(self.settings, self.clock.now_ms)
+        self._engine = await context.__aenter__()
+        self._context = context
+        return self
+
+
+class AppTest:
+    """The `t` of `async with app.test() as t`.
+
+    `clock`, `engine` and `schema_registry` are those of the test. Everything else:
+
+        app = RedBroker()
+        lines = app.topic("lines", value=str, partitions=1)
+        greet = app.queue("greetings").function(name="greet")(lambda name: print(name))
+        async with app.test() as t:
+            await t.send("lines", "first")  # returns when the handlers have finished
+            await lines.send("second")
+            await t.settle()  # waits for the handlers, too
+            await t.advance(60)  # moves the clock, and runs the retries of that minute
+            assert await t.sent("lines") == ["first", "second"]
+            assert [record.offset for record in await t.records("lines")] == [0, 1]
+            await greet.send("ann")
+            assert await t.jobs(greet) == [{"name": "ann"}]
+    """
+
+    def __init__(self, app: AppUnderTest, start: datetime | None = None, queues: Collection[str] | None = None) -> None:
+        self._app, self._queues = app, queues
+        if start is not None and start.tzinfo is None:
+            raise ValueError(f"start = {start!r} has no time zone. Fix: app.test(start=datetime(…, tzinfo=UTC)).")
+        self.clock = ManualClock() if start is None else ManualClock(round(start.timestamp() * 1000))
+        self.failures: list[tuple[ConsumerRecord, Exception]] = []
+        self._stack = contextlib.AsyncExitStack()
+
+    @property
+    def engine(self) -> Engine:
+        """The engine in memory."""
+        return self._app.connection.engine
+
+    @property
+    def schema_registry(self) -> Any:
+        """The schema registry in memory: a `SchemaRegistryClient` of confluent-kafka."""
+        return self._app.schemas.registry.mock
+
+    async def __aenter__(self) -> AppTest:
+        app, before = self._app, (self._app.connection, self._app.clock)
+        app.connection, app.clock = MemoryConnection(self.clock, app.connection.settings), self.clock
+        app.under_test, app.only_queues = True, self._queues
+
+        def restore() -> None:
+            app.connection, app.clock = before
+            app.under_test, app.only_queues = False, None
+
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(restore)
+            await stack.enter_async_context(app)
+            for runner in app.runners:
+                runner.report_failures(self.failures)
+            self._stack = stack.pop_all()
+        await self.settle()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._stack.aclose()
+
+    def __enter__(self) -> BlockingAppTest:
+        blocking = BlockingAppTest(self, lambda: self._app.runners)
+        self._end = blocking._close
+        return blocking
+
+    def __exit__(self, *_: object) -> None:
+        self._end()
+
+    async def send(
+        self, topic: str, value: Any, *, key: Any = None, headers: Any = (), timestamp_ms: int | None = None
+    ) -> Sent:
+        """Send a record, and return when the handlers of all subscriptions have finished.
+
+        `timestamp_ms` is its time in ms since 1970. Default: the time of the test's clock. If the topic has no declared
+        type, text is stored as other clients store it.
+        """
+        await self._app.schemas.register(topic)
+        key_bytes, value_bytes = self._app.to_bytes(topic, key, value, plain=True)
+        sent = await self._app.send_bytes(topic, value_bytes, key=key_bytes, headers=headers, timestamp_ms=timestamp_ms)
+        await self.settle()
+        return sent
+
+    async def advance(self, seconds: float) -> None:
+        """Move the clock. Each retry and each time limit on the way happens at its own time.
+
+        What can run now finishes first. A handler that still runs after `STEP_S` of real time does not hold the clock
+        back.
+        """
+        await self._wait_until(self._all_submitted)
+        step_s = await self._finish_step(STEP_S)
+        end_ms = self.clock.now_ms() + round(seconds * 1000)
+        while (due_ms := await self._next_due_ms()) is not None and due_ms < end_ms:
+            self._move_clock(due_ms)
+            step_s = await self._finish_step(step_s)
+        self._move_clock(end_ms)
+        await self.settle()
+
+    async def records(self, topic: str) -> list[ConsumerRecord]:
+        """Return all records of a topic, partition by partition, with the declared types."""
+        found = self.engine.topics.get(topic)
+        declared = self._app.topics.get(topic)
+        if found is None:
+            return []
+        raw = [record for number in range(found.partitions) for record in await self._partition(found, number)]
+        if declared is None:
+            return raw
+        await declared.load_schemas(raw)
+        return [declared.decode(record) for record in raw]
+
+    async def sent(self, topic: str) -> list[Any]:
+        """Return the values of all records of a topic."""
+        return [record.value for record in await self.records(topic)]
+
+    async def jobs(self, function: JobFunction[..., Any, Any]) -> list[dict[str, Any]]:
+        """Return the arguments of all jobs of a function, by name: those in its queue, then the delayed ones."""
+        topics = [topic for name in level_names(function.queue.name) if (topic := self.engine.topics.get(name))]
+        partitions = [(topic, number) for topic in topics for number in range(topic.partitions)]
+        values = [record.value for each in partitions for record in await self._partition(*each)]
+        for topic, number in partitions:
+            delayed = await self.engine.delayed.next(topic, number, ALL_JOBS)
+            values += [record.value for each in delayed for record in iter_records(each.batch)]
+        found = []
+        for value in values:
+            with contextlib.suppress(ValueError):  # a test may send what is no job
+                if function_of(value) == function.name:
+                    found.append(function.signature.decode(value))
+        return found
+
+    async def settle(self) -> None:
+        """Wait until every record that is due is done. Raises what stopped the app, or TimeoutError after 10 s."""
+        await self._wait_until(self._all_done)
+
+    # --- inside --------------------------------------------------------------------------------------------------
+
+    @property
+    def _server(self) -> MemoryServer:
+        storage = self.engine.storage
+        assert isinstance(storage, MemoryStorage)
+        return storage.server
+
+    async def _finish_step(self, step_s: float) -> float:
+        """Wait until all that is due is done, but at most for `step_s`. Returns how long the next step may take.
+
+        There are at least `CHECKS_MIN` checks: on a busy machine, little happens within a short time.
+        """
+        end_s, checks = time.monotonic() + step_s, 0
+        with contextlib.suppress(TimeoutError):
+            async with timeout(STEP_S):
+                while not await self._all_done():
+                    checks += 1
+                    if checks >= CHECKS_MIN and time.monotonic() >= end_s:
+                        return HANGING_STEP_S
+                    await asyncio.sleep(POLL_S)
+                return STEP_S
+        return HANGING_STEP_S
+
+    async def _next_due_ms(self) -> int | None:
+        """When the next time limit, retry or job on the way is due."""
+        found, later = [self.clock.next_due_ms], (self.clock.now_ms() + 1, APPENDED - 1, "WITHSCORES", "LIMIT", 0, 1)
+        for topic in self.engine.topics.all().values():
+            for number in range(topic.partitions):
+                key = self.engine.log.partitions.get(topic, number).keys.delayed
+                found += map(int, self._server.command("ZRANGEBYSCORE", key, *later)[1:])
+        found += [await each.next_due_ms() for each in self._app.runners]
+        return min((each for each in found if each is not None and each > self.clock.now_ms()), default=None)
+
+    def _move_clock(self, now_ms: int) -> None:
+        self.clock.advance((now_ms - self.clock.now_ms()) / 1000)
+        announcements = self.engine.announcements
+        assert isinstance(announcements, MemoryAnnouncements)
+        announcements.moved_clock()
+
+    async def _wait_until(self, reached: Callable[[], Awaitable[bool]], timeout_s: float = SETTLE_S) -> None:
+        try:
+            async with timeout(timeout_s):
+                while not await reached():  # noqa: ASYNC110
+                    await asyncio.sleep(POLL_S)
+        except TimeoutError:
+            raise TimeoutError(
+                f"Handlers still run after {timeout_s} s: {self._app.health()}. To test a handler that hangs, send with"
+                " `app.send`, then move the clock with `advance`."
+            ) from None
+
+    async def _all_done(self) -> bool:
+        """Whether subscriptions, queues and streams have handled all records that are due.
+
+        One of them may send records to another that was checked before. Then the check does not count.
+        """
+        before = self._server.appended
+        return await self._all(lambda each: each.is_settled()) and before == self._server.appended
+
+    async def _all_submitted(self) -> bool:
+        """Whether all handlers that are due have begun, or wait for others."""
+        return await self._all(lambda each: each.has_started_all())
+
+    async def _all(self, check: Callable[[Runner], Awaitable[bool]]) -> bool:
+        """Whether all runners pass. The check awaits, so it counts only if no record has begun or ended meanwhile."""
+        before = self._activity()
+        return all([await check(each) for each in self._app.runners]) and before == self._activity()
+
+    def _activity(self) -> list[object]:
+        """See `Runner.activity`. Raises what stopped the app."""
+        activity = [each.activity() for each in self._app.runners]
+        if self._app.failure is not None:
+            raise self._app.failure
+        return activity
+
+    async def _partition(self, topic: Topic, number: int) -> list[ConsumerRecord]:
+        [bounds] = await self.engine.log.bounds([(topic, number)])
+        if isinstance(bounds, KafkaError):
+            raise bounds
+        read = Read(topic, number, bounds.log_start_offset, ALL_BYTES, committed=True)
+        [result] = await self.engine.log.read([read], max_bytes=ALL_BYTES)
+        if isinstance(result, KafkaError):
+            raise result
+        return [
+            ConsumerRecord(
+                topic.name, number, stored.base_offset + record.offset, record.timestamp, record.key, record.value,
+                record.headers, stored.leader_epoch,
+            )
+            for stored in hide_aborted(result.batches, result.aborted) if not read_header(stored.batch).control
+            for record in iter_records(stored.batch)
+        ]  # fmt: skip

@@ -1,0 +1,1 @@
+"""Small tools that all layers use. They know nothing of Redis or of the settings."""

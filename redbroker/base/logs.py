@@ -1,0 +1,113 @@
+"""Logs of a worker: standard library loggers, formatted by structlog as text or JSON, written to standard error.
+
+structlog is imported when the first line is logged, which makes a start without warnings faster.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import logging
+import os
+import re
+import sys
+from collections.abc import MutableMapping
+from typing import Any, TextIO
+
+QUIET = ("asyncio", "redis", "uvicorn", "uvicorn.access")
+"""Libraries whose log lines are shown from WARNING on."""
+FIELDS: dict[str, object] = {}
+"""Fields of every log line of this process."""
+
+
+class LateHandler(logging.Handler):
+    """Writes to standard error. Creates its formatter for the first line."""
+
+    def __init__(self, form: str) -> None:
+        super().__init__()
+        self.form = form
+
+    def format(self, record: logging.LogRecord) -> str:
+        if record.name == "redbroker.audit":  # always JSON
+            return json_for(sys.stderr, record.getMessage())
+        if self.formatter is None:
+            self.formatter = _formatter(self.form)
+        return self.formatter.format(record)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            sys.stderr.write(self.format(record) + "\n")
+        except Exception:
+            self.handleError(record)
+
+
+def printable(text: str) -> str:
+    """The text with control characters escaped (`\\x1b`), so that a name cannot control the terminal."""
+    if text.isprintable():
+        return text
+    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+
+
+def printable_lines(text: str) -> str:
+    """The text with control characters escaped, except line ends."""
+    return "\n".join(map(printable, text.split("\n")))
+
+
+def json_for(stream: TextIO, text: str) -> str:
+    """The same JSON for a terminal, where the characters from U+007F to U+009F would be commands; or else unchanged."""
+    return re.sub("[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", text) if stream.isatty() else text
+
+
+def configure(form: str, level: str) -> None:
+    """Send all loggers through one handler, as text or JSON, from this level on."""
+    root = logging.getLogger()
+    root.handlers[:] = [LateHandler(form)]
+    root.setLevel(level.upper())
+    for name in QUIET:
+        logging.getLogger(name).setLevel(max(logging.WARNING, root.level))
+
+
+def _printable_event(_logger: object, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+    """Escape control characters: a name that a client chose must not start a new log line."""
+    event["event"] = printable(str(event["event"]))
+    return event
+
+
+def report(sentence: str) -> None:
+    """Write an error of this command to standard error: as a sentence, or as JSON where logs are JSON."""
+    handler = next(iter(logging.getLogger().handlers), None)
+    form = handler.form if isinstance(handler, LateHandler) else os.environ.get("REDBROKER_LOG_FORMAT", "")
+    if "json" in form.lower():  # it may have quotes
+        print(json.dumps({"event": sentence, "level": "critical", "logger": "redbroker"}), file=sys.stderr)
+    else:
+        print("redbroker:", printable_lines(sentence), file=sys.stderr)
+
+
+def _formatter(form: str) -> logging.Formatter:
+    import structlog
+
+    shared: list[structlog.typing.Processor] = [
+        structlog.stdlib.add_log_level,
+        structlog.stdlib.add_logger_name,
+        structlog.stdlib.ExtraAdder(),
+        lambda _logger, _method, event: {**event, **FIELDS},
+        structlog.processors.TimeStamper(fmt="iso", utc=form == "json"),
+    ]
+
+    def traceback(stream: TextIO, failure: Any) -> None:
+        """The default contains the values of local variables, for example passwords."""
+        structlog.dev.plain_traceback(text := io.StringIO(), failure)
+        stream.write(printable_lines(text.getvalue()))
+
+    last: list[structlog.typing.Processor] = (
+        [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
+        if form == "json"
+        else [
+            _printable_event,
+            structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), exception_formatter=traceback),
+        ]
+    )
+    return structlog.stdlib.ProcessorFormatter(
+        foreign_pre_chain=shared,
+        processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *last],
+    )

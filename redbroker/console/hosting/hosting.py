@@ -1,0 +1,36 @@
+"""Where the console of a worker listens: behind the HTTP port, or for `redbroker dev`, on a port of its own."""
+
+from __future__ import annotations
+
+import secrets
+import socket
+from typing import TYPE_CHECKING
+
+from redbroker.console.hosting.process import ConsoleProcess
+
+if TYPE_CHECKING:
+    from redbroker.console.hosting.proxy import Proxy
+    from redbroker.settings.config import Settings
+
+__all__ = ["PORT", "behind_http_port", "on_own_port"]
+
+HOST = "127.0.0.1"
+PORT = 9644
+
+
+def behind_http_port(settings: Settings, *, may_change: bool) -> tuple[ConsoleProcess, Proxy]:
+    """Return the console's process, and the application that the HTTP port passes its requests to."""
+    from redbroker.console.hosting.proxy import Proxy  # a slow import, which `redbroker dev` does not need
+
+    listener, secret = socket.create_server((HOST, 0)), secrets.token_hex()
+    process = ConsoleProcess(listener, settings, may_change=may_change, secret=secret)
+    return process, Proxy(listener.getsockname()[1], secret)
+
+
+def on_own_port(settings: Settings, *, may_change: bool) -> tuple[ConsoleProcess, str]:
+    """Return the console's process, and its URL for browsers on this machine. They need no login."""
+    try:
+        listener = socket.create_server((HOST, PORT))
+    except OSError:  # another `redbroker dev` uses it
+        listener = socket.create_server((HOST, 0))
+    return ConsoleProcess(listener, settings, may_change=may_change), f"http://{HOST}:{listener.getsockname()[1]}"

@@ -1,0 +1,112 @@
+"""Starts the console in a process of its own when the first visitor comes, and again if it ends.
+
+This process owns the listening socket, so connections wait while the console starts:
+
+    listener ─► first connection ─► python -m redbroker.console ─► accepts it, and all later ones
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import signal
+import socket
+import sys
+import time
+from asyncio.subprocess import PIPE, Process
+from typing import TYPE_CHECKING
+
+import orjson
+
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.timeouts import timeout
+
+if TYPE_CHECKING:
+    from redbroker.settings.config import Settings
+
+__all__ = ["ConsoleProcess"]
+
+log = logging.getLogger(logger_name(__name__))
+
+PAUSE_S = 5.0
+"""Minimum time between two starts."""
+STOP_S = 3.0
+REASON = b"The console cannot start. The output of redbroker dev, or the log of the worker, has the reason.\n"
+BROKEN = b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n" + REASON
+
+
+class ConsoleProcess:
+    """The console on a listening socket. `run` never returns."""
+
+    def __init__(self, listener: socket.socket, settings: Settings, *, may_change: bool, secret: str = "") -> None:
+        self._listener = listener
+        self._input = {"settings": settings.model_dump(), "may_change": may_change, "secret": secret}
+
+    async def run(self) -> None:
+        """Start the process whenever a connection waits and none runs. Stop it when cancelled."""
+        while True:
+            await self._connection()
+            began_s = time.monotonic()
+            try:
+                code = await self._run_once()
+            except OSError as error:  # the machine has no memory or process left, but the worker must continue
+                log.error("The console cannot start: %s", error)
+                code = 1
+            if code in (0, -signal.SIGTERM):  # systemd sends it to all processes of the worker
+                continue
+            log.error("The console has ended with code %d. It starts again for the next visitor.", code)
+            self._reject_waiting()
+            await asyncio.sleep(began_s + PAUSE_S - time.monotonic())
+
+    async def _run_once(self) -> int:
+        """Run the process until it ends, and return its code."""
+        process = await self._start()
+        try:
+            return await process.wait()
+        finally:
+            await stop(process)
+
+    async def _connection(self) -> None:
+        """Wait until a connection can be accepted."""
+        loop, waits = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(self._listener, waits.set)
+        try:
+            await waits.wait()
+        finally:
+            loop.remove_reader(self._listener)
+
+    def _reject_waiting(self) -> None:
+        """Answer the connections that wait. Otherwise they would start a broken console again and again."""
+        self._listener.setblocking(False)
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                with self._listener.accept()[0] as connection, contextlib.suppress(OSError):
+                    connection.setblocking(False)
+                    connection.sendall(BROKEN)
+                    connection.recv(1 << 16)  # closing with unread data would discard the response
+
+    async def _start(self) -> Process:
+        descriptor = self._listener.fileno()
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "redbroker.console", str(descriptor), stdin=PIPE, pass_fds=(descriptor,),
+            start_new_session=True,  # Ctrl-C is for the worker, which then ends this process
+        )  # fmt: skip
+        assert process.stdin is not None
+        process.stdin.write(orjson.dumps(self._input) + b"\n")
+        return process
+
+
+async def stop(process: Process) -> None:
+    """End the process if it still runs. It ends when its standard input does."""
+    if process.returncode is not None:
+        return
+    assert process.stdin is not None
+    process.stdin.close()
+    try:
+        async with timeout(STOP_S):
+            await process.wait()
+    except TimeoutError:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()

@@ -1,0 +1,146 @@
+"""Serves the console on an open socket, until it is cancelled or has had no visitor for some time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections.abc import AsyncIterator, Iterator
+from typing import TYPE_CHECKING
+
+import anyio
+import uvicorn
+from starlette.responses import PlainTextResponse
+
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import KafkaError
+from redbroker.broker.audit import Audit
+from redbroker.client.connection import Connection
+from redbroker.console.access import Access
+from redbroker.console.app import application
+from redbroker.console.checkup import Checkup
+from redbroker.console.context import Console
+from redbroker.console.history import History
+from redbroker.operations.schema_values import SchemaValues
+
+if TYPE_CHECKING:
+    import socket
+
+    from starlette.types import ASGIApp, Receive, Scope, Send
+
+    from redbroker.settings.config import Settings
+
+__all__ = ["serve"]
+
+OPEN_S = 10.0
+"""How long a request waits until the storage is open."""
+RETRY_S = 2.0
+
+log = logging.getLogger(logger_name(__name__))
+logging.getLogger("uvicorn.error").setLevel(logging.ERROR)  # it warns of each malformed request
+
+
+class Server(uvicorn.Server):
+    """uvicorn without signal handlers. It stops `idle_s` seconds after the last request."""
+
+    def __init__(self, config: uvicorn.Config, idle_s: float) -> None:
+        super().__init__(config)
+        self._idle_s, self._requests, self._quiet_s = idle_s, 0, 0.0
+
+    @contextlib.contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        """Do not change the signal handlers."""
+        yield
+
+    async def on_tick(self, counter: int) -> bool:
+        """Return True to stop. uvicorn calls this ten times per second."""
+        requests = self.server_state.total_requests
+        self._quiet_s = 0.0 if requests != self._requests else self._quiet_s + 0.1
+        self._requests = requests
+        return await super().on_tick(counter) or self._quiet_s > self._idle_s
+
+
+CLOSED = (
+    "The console cannot use the storage yet. This page tries again. If this lasts, the log of the worker has the"
+    " reason.\n"
+)
+
+
+class Pages:
+    """The application. Until the storage is open, no visitor has rights, so the response names no server."""
+
+    def __init__(self) -> None:
+        self.app: ASGIApp | None = None
+        self.opened = anyio.Event()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle one request."""
+        with anyio.move_on_after(OPEN_S):
+            await self.opened.wait()
+        app = self.app or PlainTextResponse(CLOSED, 503, {"Refresh": "3", "Cache-Control": "no-store"})
+        await app(scope, receive, send)
+
+
+async def serve(
+    listener: socket.socket, settings: Settings, *, may_change: bool, secret: str = "", idle_s: float = math.inf,
+    of_worker: bool = False,
+) -> None:  # fmt: skip
+    """Serve the console. Raises StorageError if it cannot use the storage.
+
+    `secret`: a worker proves with it that it names the visitors. Then, the console waits until it can use the storage.
+    """
+    if not secret:
+        async with open_application(settings, may_change=may_change, of_worker=of_worker) as app:
+            await run(listener, app, idle_s)
+        return
+    pages, problem = Pages(), ""
+    running = asyncio.create_task(run(listener, pages, idle_s))
+    try:
+        while not running.done():
+            try:
+                async with open_application(settings, may_change=may_change, secret=secret) as pages.app:
+                    pages.opened.set()
+                    await asyncio.wait((running,))
+            except KafkaError as error:
+                if problem != error.message:
+                    problem = error.message
+                    log.error("The console cannot use the storage: %s", problem)
+                await asyncio.wait((running,), timeout=RETRY_S)
+    finally:
+        running.cancel()
+        await asyncio.wait((running,))
+
+
+async def run(listener: socket.socket, app: ASGIApp, idle_s: float) -> None:
+    """Handle requests until no one has come for `idle_s`."""
+    config = uvicorn.Config(
+        app, ws="none", log_config=None, access_log=False, lifespan="off", proxy_headers=False,
+        timeout_graceful_shutdown=1,
+    )  # fmt: skip
+    await Server(config, idle_s).serve([listener])
+
+
+@contextlib.asynccontextmanager
+async def open_application(
+    settings: Settings, *, may_change: bool, secret: str = "", of_worker: bool = False
+) -> AsyncIterator[ASGIApp]:
+    """Open the storage, and keep current what the pages use."""
+    connection = Connection(settings)
+    connection.api = "console"
+    async with connection:
+        engine = connection.engine
+        engine.changes.author = ""  # the console names the visitor in its own audit log
+        audit = Audit(engine.stored_audit)
+        access = Access(engine, may_change=may_change, secret=secret, audit=audit, of_worker=of_worker)
+        history, checkup = History(engine), Checkup(settings)
+        if secret:
+            await engine.security.load()
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(audit.store)
+            tasks.start_soon(history.run)
+            tasks.start_soon(checkup.run)
+            if secret:
+                tasks.start_soon(engine.security.run)
+            yield application(Console(connection, access, history, checkup, SchemaValues(settings)))
+            tasks.cancel_scope.cancel()

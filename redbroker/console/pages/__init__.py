@@ -1,0 +1,1 @@
+"""One module for each page, with what only these pages use."""

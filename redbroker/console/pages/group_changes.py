@@ -1,0 +1,201 @@
+"""Moves the committed offsets of a group, and deletes groups. Each has a page that first shows what it will change."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlencode
+
+import orjson
+from starlette.responses import RedirectResponse
+from starlette.routing import Route
+
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
+from redbroker.base.types import TopicPartition
+from redbroker.console.access import Right
+from redbroker.console.context import console_of, visitor_of
+from redbroker.console.faults import sentence_of
+from redbroker.console.forms import form_of
+from redbroker.console.rendering import page
+from redbroker.engine.audit.changes import places
+from redbroker.engine.groups.maintenance import require_empty
+from redbroker.operations.groups import plan_seek, require_deletable, require_no_streams, seek, selected, snapshot
+from redbroker.operations.lookups import topic_named
+from redbroker.operations.moments import moment_ms
+from redbroker.operations.positions import Position
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from starlette.requests import Request
+    from starlette.responses import Response
+
+    from redbroker.console.access import Visitor
+    from redbroker.engine import Engine
+
+__all__ = ["partition_numbers", "position_of", "routes"]
+
+MEMBERS_MAX = 100
+ROWS_MAX = 300
+"""Partitions that a preview lists. Its sums contain all."""
+
+
+async def show_seek(request: Request, refused: str = "") -> Response:
+    """`/group/seek?name=G&topic=T&partitions=0,3-5&to=offset&value=120`: a form, and with `to`, a preview."""
+    console, visitor = console_of(request), visitor_of(request)
+    chosen = {key: request.query_params.get(key, "").strip() for key in ("topic", "partitions", "to", "value")}
+    name = request.query_params.get("name", "")
+    visitor.require_change(Right.READ_GROUP, name)
+    group = await snapshot(console.engine, name, visitor.sees_group)
+    topics = sorted({row["topic"] for row in group["partitions"] if visitor.sees_topic(row["topic"])})
+    values: dict[str, Any] = {
+        "group": group, "topics": topics, "chosen": chosen, "rows": [], "left_out": [], "blocked": "", "members": [],
+        "plan": "", "refused": refused,
+    }  # fmt: skip
+    try:
+        await require_no_streams(console.engine, name, f"streams reset {name} --to start")
+        await require_empty(console.engine.groups, console.engine.settings, name)
+    except UsageError as error:
+        values["blocked"] = str(error)
+    except KafkaError as error:
+        if error.code != ErrorCode.NON_EMPTY_GROUP:
+            raise
+        values |= {"blocked": error.message, "members": group["members"][:MEMBERS_MAX]}
+    if chosen["to"] and not values["blocked"]:
+        try:
+            values |= await _preview(console.engine, visitor, name, chosen)
+        except UsageError as error:
+            values["refused"] = refused or str(error)
+    return page(request, "groups/group_seek.html", 409 if refused else 200, **values)
+
+
+async def _preview(engine: Engine, visitor: Visitor, name: str, chosen: Mapping[str, str]) -> dict[str, Any]:
+    """What the chosen move would change."""
+    position = position_of(chosen["to"], chosen["value"])
+    words = []
+    if topic := chosen["topic"]:
+        visitor.require(Right.READ_TOPIC, topic)
+        known = topic_named(engine, topic, visitor.sees_topic)
+        numbers = partition_numbers(chosen["partitions"], known.partitions)
+        words = [f"{topic}:{number}" for number in numbers]
+    elif chosen["partitions"]:
+        raise UsageError("Choose the topic of these partitions.")
+    partitions, left_out = await selected(engine, name, words)
+    if not all(map(visitor.sees_topic, partitions)):
+        raise UsageError("This group also reads topics that you may not see. Choose one of the others.")
+    for each in partitions:
+        visitor.require(Right.READ_TOPIC, each)
+    rows = await plan_seek(engine, name, position, partitions)
+    changes = [row["change"] or 0 for row in rows]
+    return {
+        "rows": rows[:ROWS_MAX], "count": len(rows), "left_out": [*filter(visitor.sees_topic, left_out)],
+        "again": -sum(change for change in changes if change < 0),
+        "skipped": sum(change for change in changes if change > 0),
+        "plan": orjson.dumps([[row["topic"], row["partition"], row["from"], row["to"]] for row in rows]).decode(),
+    }  # fmt: skip
+
+
+def position_of(kind: str, value: str) -> Position:
+    """Return what a person has chosen. Browsers add the time zone to a time; without scripts, it is UTC."""
+    if kind in ("start", "end"):
+        return Position.parse(kind)
+    if kind == "time":
+        try:
+            return Position("time", moment_ms(value, UTC))
+        except ValueError:
+            return Position.parse(f"@{value}")
+    number = value.replace(",", "").replace("−", "-")
+    if not re.fullmatch(r"[+-]?\d{1,18}" if kind == "shift" else r"\d{1,18}", number):
+        raise UsageError(f"{value!r} is not a number of messages." if value else "Enter a number.")
+    if kind == "offset":
+        return Position("offset", int(number))
+    return Position("shift" if kind == "shift" else "last", int(number))
+
+
+def partition_numbers(text: str, count: int) -> list[int]:
+    """`0, 3-5` -> [0, 3, 4, 5]; an empty text means all of `count` partitions."""
+    found: set[int] = set()
+    for word in filter(None, re.split(r"[\s,;]+", text)):
+        match = re.fullmatch(r"(\d{1,9})(?:[-–](\d{1,9}))?", word)
+        if match is None or int(match[2] or match[1]) >= count:
+            raise UsageError(
+                f"{word!r} is not a partition of this topic: use numbers from 0 to {count - 1}, as in 0,3-5."
+            )
+        found |= set(range(int(match[1]), int(match[2] or match[1]) + 1))
+    return sorted(found) if found else list(range(count))
+
+
+async def move(request: Request) -> Response:
+    """`POST /group/seek?…` with the plan that the person saw. It is committed as it is, or refused."""
+    console, visitor, form = console_of(request), visitor_of(request), await form_of(request)
+    name = request.query_params.get("name", "")
+    visitor.require_change(Right.READ_GROUP, name)
+    await require_no_streams(console.engine, name, f"streams reset {name} --to start")
+    rows = _plan(form.get("plan", ""))
+    for topic in {row["topic"] for row in rows}:
+        visitor.require(Right.READ_TOPIC, topic)
+        topic_named(console.engine, topic, visitor.sees_topic)
+    offsets = places({TopicPartition(row["topic"], row["partition"]): row["to"] for row in rows})
+    try:
+        with visitor.changing("move offsets", group=name, partitions=str(len(rows)), offsets=offsets):
+            await seek(console.engine, name, rows)
+    except UsageError as error:
+        return await show_seek(request, str(error))
+    except KafkaError as error:
+        if error.code != ErrorCode.NON_EMPTY_GROUP:
+            raise
+        return await show_seek(request, "The group has members again. So nothing was moved.")
+    return RedirectResponse(f"/group?{urlencode({'name': name, 'result': len(rows)})}", 303)
+
+
+def _plan(text: str) -> list[dict[str, Any]]:
+    """Read the plan that `_preview` has written."""
+    try:
+        rows = [(str(topic), int(number), old, int(to)) for topic, number, old, to in orjson.loads(text)]
+        if not rows:
+            raise ValueError
+    except (ValueError, TypeError):
+        raise UsageError("The request has no valid plan. Open the page again.") from None
+    return [dict(zip(("topic", "partition", "from", "to"), row, strict=True)) for row in rows]
+
+
+async def show_delete(request: Request) -> Response:
+    """`/group/delete?name=G`: what would be lost."""
+    console, visitor = console_of(request), visitor_of(request)
+    name = request.query_params.get("name", "")
+    visitor.require_change(Right.DELETE_GROUP, name)
+    group, blocked = await snapshot(console.engine, name, visitor.sees_group), ""
+    try:
+        await require_deletable(console.engine, name)
+    except (UsageError, KafkaError) as error:
+        blocked = sentence_of(error)
+    committed = [row for row in group["partitions"] if row["committed"] is not None]
+    seen = [row for row in committed if visitor.sees_topic(row["topic"])]
+    return page(
+        request, "groups/group_delete.html", group=group, count=len(seen),
+        topics=sorted({row["topic"] for row in seen}),
+        lag=sum(row["lag"] for row in seen), others=len(seen) < len(committed), blocked=blocked,
+    )  # fmt: skip
+
+
+async def delete(request: Request) -> Response:
+    """`POST /group/delete?name=G`."""
+    console, visitor = console_of(request), visitor_of(request)
+    name = request.query_params.get("name", "")
+    visitor.require_change(Right.DELETE_GROUP, name)
+    try:
+        await require_deletable(console.engine, name)
+        with visitor.changing("delete group", group=name):
+            [result] = await console.engine.groups.delete([name])
+            raised(result)
+    except KafkaError as error:
+        if error.code != ErrorCode.GROUP_ID_NOT_FOUND:  # a second click
+            raise
+    return RedirectResponse(f"/groups?{urlencode({'result': name})}", 303)
+
+
+routes = [
+    Route("/group/seek", show_seek), Route("/group/seek", move, methods=["POST"]),
+    Route("/group/delete", show_delete), Route("/group/delete", delete, methods=["POST"]),
+]  # fmt: skip

@@ -1,0 +1,65 @@
+"""What the pages of users, ACLs and quotas share: reading these with a right, and changing them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from redbroker.base.errors import KafkaError
+from redbroker.console.context import console_of, visitor_of
+from redbroker.security.acls import CLUSTER_NAME, AclBinding, unpack_acls
+from redbroker.security.changes import described
+
+if TYPE_CHECKING:
+    from starlette.requests import Request
+
+    from redbroker.console.access import Right
+    from redbroker.engine.metadata.security import Fields, Security
+
+__all__ = ["ROWS_MAX", "as_field", "change_security", "security_of", "stored_acls"]
+
+ROWS_MAX = 100
+"""Users, ACLs or quotas on one page."""
+
+
+def as_field(name: str) -> str:
+    """The `Label` of forms: `client-id` -> `“Client id”`."""
+    return f"“{'Address' if name == 'ip' else name.replace('-', ' ').capitalize()}”"
+
+
+async def security_of(request: Request, right: Right, *, change: bool = False) -> Security:
+    """Return the current users, ACLs and quotas. Raises if the visitor does not have the right on the cluster.
+
+    `change`: the visitor must also be able to change them here.
+    """
+    visitor, security = visitor_of(request), console_of(request).engine.security
+    if change:
+        visitor.require_managing(right)
+    else:
+        visitor.require(right, CLUSTER_NAME)
+    await security.load()
+    return security
+
+
+def stored_acls(request: Request) -> Collection[AclBinding]:
+    """Return all ACLs, after `security_of`. If they are off, there are none, as at the Kafka port."""
+    console, rules = console_of(request), visitor_of(request).authorizer.rules
+    if rules is not None:
+        return rules.acls
+    return () if console.access.acls_off else [*filter(None, unpack_acls(console.engine.security.acls).values())]
+
+
+async def change_security(request: Request, **tables: Fields) -> None:
+    """Change `users`, `acls` or `quotas`. Each field has a line in the audit log, as at the Kafka port."""
+    failure: dict[str, str] = {}
+    try:
+        await console_of(request).engine.security.change(**tables)
+    except KafkaError as error:
+        failure = {"error": error.message}
+        if not error.may_be_done:
+            tables = {}
+        raise
+    finally:
+        for table, fields in tables.items():
+            for field, value in fields.items():
+                visitor_of(request).log_change(**described(table, field, value), **failure)

@@ -1,0 +1,123 @@
+"""The pages of one topic: its partitions, configs and groups. `messages.py` has the messages."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from starlette.responses import RedirectResponse
+from starlette.routing import Route
+
+from redbroker.base.errors import KafkaError
+from redbroker.console.access import Right
+from redbroker.console.context import console_of, topic_of, visitor_of
+from redbroker.console.faults import sentence_of, status_of
+from redbroker.console.forms import form_of
+from redbroker.console.listing import Listing
+from redbroker.console.rendering import page
+from redbroker.console.summary import duration
+from redbroker.engine.health.status import COUNT_CALLS_MAX
+from redbroker.operations.counts import records_between
+from redbroker.operations.topics import readable_configs
+from redbroker.operations.wording import size
+from redbroker.settings.kafka_configs.types import INT_MAX, LONG_MAX, ConfigSource
+from redbroker.settings.kafka_configs.values import without_units
+
+if TYPE_CHECKING:
+    from starlette.requests import Request
+    from starlette.responses import Response
+
+
+__all__ = ["routes"]
+
+PARTITIONS_SHOWN = 500
+"""Partitions on one page."""
+
+
+async def partitions(request: Request) -> Response:
+    """`/topics/NAME/partitions?page=…`."""
+    topic, console = await topic_of(request), console_of(request)
+    listing = Listing(request, PARTITIONS_SHOWN)
+    shown = listing.page(range(topic.partitions))
+    await console.history.refresh()
+    rates, workers = console.history.rates(topic.name), console.engine.workers
+    logs = await console.engine.status.partitions([(topic, index) for index in shown])
+    known = {index: log for index, log in zip(shown, logs, strict=True) if log}
+    counts = await records_between(
+        console.engine, topic, {index: log.log_start_offset for index, log in known.items()},
+        {index: log.log_end_offset for index, log in known.items()}, COUNT_CALLS_MAX,
+    )  # fmt: skip
+    rows = [
+        {
+            "partition": index,
+            "log": log,
+            "messages": counts.get(index),
+            "rate": rates[index] if index < len(rates) else None,
+            "leader": workers.leader(topic.name, index) if workers.live() else None,
+        }
+        for index, log in zip(shown, logs, strict=True)
+    ]
+    return page(request, "topics/partitions.html", topic=topic, rows=rows, listing=listing)
+
+
+async def groups(request: Request) -> Response:
+    """`/topics/NAME/groups`. The other pages of the topic renew their summary from this one."""
+    topic = await topic_of(request)
+    await console_of(request).history.refresh()
+    return page(request, "topics/topic_groups.html", topic=topic)
+
+
+def meaning(name: str, value: str | None) -> str:
+    """Return a time or a size as people read it; empty for other configs."""
+    if not value or not value.isdecimal():
+        return "no limit" if value == "-1" and name in ("retention.ms", "retention.bytes") else ""
+    if int(value) in (INT_MAX, LONG_MAX):
+        return "no limit"
+    if name.endswith(".ms"):
+        return duration(int(value))
+    return size(int(value)) if name.endswith(".bytes") else ""
+
+
+async def configs(request: Request) -> Response:
+    """`/topics/NAME/configs?edit=CONFIG`: all configs, and a form for one of them."""
+    return await listed(request, edited=request.query_params.get("edit", ""))
+
+
+async def change_config(request: Request) -> Response:
+    """`POST /topics/NAME/configs`: set a config, or use its default again."""
+    topic, form = await topic_of(request, Right.ALTER_CONFIGS_TOPIC, change=True), await form_of(request)
+    name, value = form.get("config", ""), form.get("value", "")
+    unset = "default" in form
+    new = {} if unset else without_units({name: value})
+    changed = {"unset": name} if unset else {"set": f"{name}={new[name]}"}
+    try:
+        with visitor_of(request).changing("change configs", topic=topic.name, **changed):
+            await console_of(request).engine.topics.configure(topic.name, new, [name] * unset)
+    except KafkaError as error:
+        return await listed(request, edited=name, value=value, error=error)
+    return RedirectResponse(f"/topics/{topic.name}/configs#{name}", 303)
+
+
+async def listed(
+    request: Request, *, edited: str, value: str | None = None, error: Exception | None = None
+) -> Response:
+    """Return the configs. Those that are set on the topic come first, and those without an effect last."""
+    topic, visitor = await topic_of(request, Right.DESCRIBE_CONFIGS_TOPIC), visitor_of(request)
+    described = sorted(
+        readable_configs(console_of(request).engine, topic),
+        key=lambda each: ("No effect" in each.documentation, each.source != ConfigSource.TOPIC, each.name),
+    )
+    return page(
+        request, "topics/configs.html", status_of(error), topic=topic, edited=edited, value=value,
+        error=sentence_of(error), meaning=meaning,
+        useful=[each for each in described if "No effect" not in each.documentation],
+        useless=[each for each in described if "No effect" in each.documentation],
+        own=topic.configs, may_change=visitor.changes(Right.ALTER_CONFIGS_TOPIC, topic.name),
+    )  # fmt: skip
+
+
+routes = [
+    Route("/topics/{topic}/partitions", partitions),
+    Route("/topics/{topic}/groups", groups),
+    Route("/topics/{topic}/configs", configs),
+    Route("/topics/{topic}/configs", change_config, methods=["POST"]),
+]

@@ -1,0 +1,122 @@
+"""Changes of a topic: add partitions, delete old messages after a preview, or delete the topic."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any
+
+from starlette.responses import RedirectResponse
+from starlette.routing import Route
+
+from redbroker.base.errors import KafkaError, UsageError
+from redbroker.console.access import Right
+from redbroker.console.context import console_of, topic_of, visitor_of
+from redbroker.console.faults import sentence_of, status_of
+from redbroker.console.forms import form_of
+from redbroker.console.rendering import page
+from redbroker.operations.positions import Position
+from redbroker.operations.topics import bounds_of, deletion_warnings, grow, plan_trim, records_in, trim
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from starlette.requests import Request
+    from starlette.responses import Response
+
+    from redbroker.engine.metadata.topic import Topic
+
+
+__all__ = ["routes"]
+
+
+async def change(request: Request) -> Response:
+    """`/topics/NAME/change`: the forms for all changes. With `?before=…&partition=…`, also a preview of a deletion."""
+    topic, engine, query = await topic_of(request), console_of(request).engine, request.query_params
+    if "before" not in query:
+        return await forms(request)
+    text = query.get("partition", "").strip()
+    try:
+        if text and not re.fullmatch(r"\d{1,9}", text, re.ASCII):
+            raise UsageError(f"{text!r} is not a partition. Write its number, or nothing for all.")
+        position = Position.parse(query["before"].strip())
+        targets, lost = await plan_trim(engine, topic, position, [int(text)] if text else range(topic.partitions))
+    except (KafkaError, UsageError) as error:
+        return await forms(request, failed="messages", error=error)
+    return await forms(
+        request, preview=[(index, target, lost[index]) for index, target in targets.items() if lost[index]]
+    )
+
+
+async def forms(request: Request, *, failed: str = "", error: Exception | None = None, preview: Any = None) -> Response:
+    """Return the forms. `failed` names the one with an `error`. `preview`: (partition, first offset kept, messages)."""
+    topic, engine, visitor = await topic_of(request), console_of(request).engine, visitor_of(request)
+    return page(
+        request, "topics/topic_change.html", status_of(error), topic=topic, records=await records_in(engine, topic),
+        warnings=await deletion_warnings(engine, topic.name, visitor.sees_group),
+        may_grow=visitor.changes(Right.ALTER_TOPIC, topic.name),
+        may_delete=visitor.changes(Right.DELETE_TOPIC, topic.name),
+        failed=failed, error=sentence_of(error), preview=preview, query=request.query_params,
+    )  # fmt: skip
+
+
+async def add_partitions(request: Request) -> Response:
+    """`POST /topics/NAME/partitions`."""
+    topic, form = await topic_of(request, Right.ALTER_TOPIC, change=True), await form_of(request)
+    text = form.get("count", "").strip()
+    try:
+        if not re.fullmatch(r"\d{1,9}", text, re.ASCII):
+            raise UsageError(f"{text!r} is not a number of partitions.")
+        with visitor_of(request).changing("add partitions", topic=topic.name, partitions=text):
+            await grow(console_of(request).engine, topic.name, int(text), visible=visitor_of(request).sees_group)
+    except (KafkaError, UsageError) as error:
+        return await forms(request, failed="partitions", error=error)
+    return RedirectResponse(f"/topics/{topic.name}/partitions", 303)
+
+
+async def delete_messages(request: Request) -> Response:
+    """`POST /topics/NAME/delete-messages`: delete what the preview has shown."""
+    topic, form = await topic_of(request, Right.DELETE_TOPIC, change=True), await form_of(request)
+    require_same(topic, form)
+    engine = console_of(request).engine
+    before = [each.log_start_offset for each in await bounds_of(engine, topic)]
+    with visitor_of(request).changing("delete messages", topic=topic.name) as logged:
+        starts = await trim(engine, topic, read_targets(topic, form.get("targets", "")))
+        deleted = sum(start - before[partition] for partition, start in starts.items())
+        logged["messages"] = str(deleted)
+    return RedirectResponse(f"/topics/{topic.name}/change?result={deleted}", 303)
+
+
+def require_same(topic: Topic, form: Mapping[str, str]) -> None:
+    """Raise if the page was about another topic, which had the same name."""
+    if form.get("id") != str(topic.id):
+        raise UsageError(f"{topic.name} was created again meanwhile. So nothing was deleted; preview again.")
+
+
+def read_targets(topic: Topic, text: str) -> dict[int, int]:
+    """Read `PARTITION:OFFSET PARTITION:OFFSET …`, as the preview has written it."""
+    if not re.fullmatch(r"(\d{1,9}:\d{1,18} ?)*", text, re.ASCII):
+        raise UsageError("The form is damaged. Preview the deletion again.")
+    found = {int(index): int(offset) for index, _, offset in (each.partition(":") for each in text.split())}
+    if found and max(found) >= topic.partitions:
+        raise UsageError(topic.partition_error(max(found)))
+    return found
+
+
+async def delete(request: Request) -> Response:
+    """`POST /topics/NAME/delete`: needs the name of the topic in the form, too."""
+    topic, form = await topic_of(request, Right.DELETE_TOPIC, change=True), await form_of(request)
+    if form.get("name", "").strip() != topic.name:
+        error = UsageError(f"Nothing was deleted. Type {topic.name} to confirm.")
+        return await forms(request, failed="topic", error=error)
+    require_same(topic, form)
+    with visitor_of(request).changing("delete topic", topic=topic.name):
+        await console_of(request).engine.topics.delete(topic.name)
+    return RedirectResponse(f"/topics?result={topic.name}", 303)
+
+
+routes = [
+    Route("/topics/{topic}/change", change),
+    Route("/topics/{topic}/partitions", add_partitions, methods=["POST"]),
+    Route("/topics/{topic}/delete-messages", delete_messages, methods=["POST"]),
+    Route("/topics/{topic}/delete", delete, methods=["POST"]),
+]

@@ -1,0 +1,1 @@
+"""Reads and searches the messages of a topic."""

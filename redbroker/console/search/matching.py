@@ -1,0 +1,140 @@
+"""What a search looks for: a text, a regular expression or a key. fields.py adds fields of JSON.
+
+A search is fast because it looks at many records at once: `find` runs over the bytes of whole batches. It may stop at
+too many records, but never misses one. `matches` then checks the record that it has found.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Literal, get_args
+
+import re2
+
+from redbroker.base.errors import UsageError
+from redbroker.wire.record_set import Record, to_varint
+
+__all__ = ["CHARS_MAX", "EVERYTHING", "Kind", "Pattern", "pattern"]
+
+Kind = Literal["text", "regex", "key"]
+
+CHARS_MAX = 1_000
+"""The longest text to search for."""
+
+PROGRAM_CHECKED, PROGRAM_MAX = 100, 20_000
+"""RE2 needs linear time, but for some long expressions, each byte takes as long as all their steps: `a[ab]{900}c`."""
+SLICE_MIN, SLICE_MAX = 256, 4_096
+SLOW_S = 0.25
+BYTES_PER_S_MIN = 2_000_000
+"""Normal expressions are a hundred times as fast."""
+TOO_SLOW = "This regular expression is too slow; fix: use * or + in place of large numbers of repetitions, as in {900}."
+
+ASSERTION = re.compile(r"(\\[^bBAzQ]|\[\^?\]?(?:\\.|\[:\^?\w+:\]|[^\]\\])*\])|\^|\$|\\[bBAz]", re.DOTALL)
+"""Finds `^`, `$`, `\\b` and similar; the group has what only looks like them."""
+
+
+@dataclass(frozen=True)
+class Pattern:
+    """What a search looks for."""
+
+    find: Callable[[bytes, int], int]
+    """Returns where the next record may match, from a position on in the bytes of records; or -1."""
+    matches: Callable[[Record], bool]
+    """Checks a record."""
+    place: Callable[[bytes], int] = lambda data: 0
+    """Returns where a key or value matches, or -1."""
+    prepare: Callable[[list[Record]], Awaitable[None]] | None = None
+    """Loads what `matches` needs for these records. Raises KafkaError if it cannot."""
+
+
+EVERYTHING = Pattern(lambda data, at: at if at < len(data) else -1, lambda record: True)
+"""Matches all records."""
+
+
+def pattern(words: str, kind: str = "text", *, ignore_case: bool = True) -> Pattern:
+    """Return what finds these words in keys, values, and names and values of headers; for `key`, exactly this key.
+
+    Raises `UsageError` if a regular expression is wrong. It has the syntax of RE2, which needs linear time.
+    """
+    if kind not in get_args(Kind):
+        raise UsageError(f"by = {kind} is unknown; fix: use {', '.join(get_args(Kind))} or field")
+    if len(words) > CHARS_MAX:
+        raise UsageError(
+            f"The text to search for is longer than {CHARS_MAX:,} characters; fix: search for a part of it."
+        )
+    if not words:
+        return EVERYTHING
+    if kind == "key":
+        key = words.encode()
+        return Pattern(_finder(re2.escape(to_varint(len(key)) + key), False), lambda record: record.key == key)
+    expression = words if kind == "regex" else re2.escape(words)
+    found = _finder(expression, ignore_case)
+
+    def matches(record: Record) -> bool:
+        _, _, key, value, headers = record
+        if (value and found(value, 0) >= 0) or (key and found(key, 0) >= 0):
+            return True
+        return any(found(name.encode(), 0) >= 0 or (data and found(data, 0) >= 0) for name, data in headers)
+
+    def place(data: bytes) -> int:
+        return found(data, 0)
+
+    if kind == "text":
+        return Pattern(found, matches, place)
+    if r"\Q" in expression:  # quotes a part of the expression, where `^` is a character
+        return Pattern(EVERYTHING.find, matches, place)
+    # In the bytes of a batch, `^` or `\b` do not match at the borders of a field. Without them, more records match.
+    return Pattern(_finder(ASSERTION.sub(lambda each: each[1] or "(?:)", expression), ignore_case), matches, place)
+
+
+def _finder(expression: str | bytes, ignore_case: bool) -> Callable[[bytes, int], int]:
+    options = re2.Options()
+    options.log_errors = False
+    options.never_capture = True
+    options.case_sensitive = not ignore_case
+    options.dot_nl = True
+    if isinstance(expression, bytes):
+        options.encoding = re2.Options.Encoding.LATIN1
+    try:
+        compiled = re2.compile(expression, options)
+    except re2.error as wrong:
+        reason = wrong.args[0].decode() if isinstance(wrong.args[0], bytes) else wrong.args[0]
+        raise UsageError(f"This is not a regular expression: {reason}.") from None
+    if compiled.programsize > PROGRAM_MAX:
+        raise UsageError(TOO_SLOW)
+    search: Callable[..., Any] = compiled.search
+    require_fast = _speed_check(search) if compiled.programsize > PROGRAM_CHECKED else None
+
+    def find(data: bytes, at: int) -> int:
+        if require_fast:
+            require_fast(data, at)
+        found = search(data, at)
+        return found.start() if found else -1
+
+    return find
+
+
+def _speed_check(search: Callable[..., Any]) -> Callable[[bytes, int], None]:
+    """Return a function that raises `UsageError` if a search in these bytes would block the console.
+
+    It searches in small slices up to the first match. A call of RE2 cannot be interrupted.
+    """
+    spent_s = nbytes = 0.0
+
+    def check(data: bytes, at: int) -> None:
+        nonlocal spent_s, nbytes
+        size, found = SLICE_MIN, None
+        while at < len(data) and not found:
+            began_s = time.thread_time()
+            found = search(data, at, at + size)
+            spent_s += time.thread_time() - began_s
+            nbytes += min(size, len(data) - at)
+            if spent_s > SLOW_S and nbytes / spent_s < BYTES_PER_S_MIN:
+                raise UsageError(TOO_SLOW)
+            at += size
+            size = min(2 * size, SLICE_MAX)
+
+    return check

@@ -1,0 +1,1 @@
+"""Who changed what: the notes of commands and apps, and the stored audit log."""

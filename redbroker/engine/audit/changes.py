@@ -1,0 +1,196 @@
+"""What commands and apps have changed, until a worker writes it to its audit log.
+
+Workers log the changes of their clients themselves. Commands and apps change Redis without a worker. So they leave a
+note in Redis, and one of the workers takes it, now or later:
+
+    command or app ─► rb:{meta}:unlogged ─► take ─► audit log of a worker
+
+The scripts that change topics and configs store the `note` themselves, so each change has one. After other changes,
+`record` stores it.
+
+Users, ACLs and quotas have a list of their own (`security.py`), which apps cannot read. The console shows notes
+that wait, but leaves them for a worker.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import logging
+import os
+import secrets
+import socket
+from collections.abc import AsyncIterator, Mapping
+from functools import partial
+from typing import TYPE_CHECKING
+
+import anyio
+import orjson
+
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition
+from redbroker.engine.keys import MetaKeys, SecurityKeys
+from redbroker.engine.scripts import script
+from redbroker.engine.stretch import Stretch, unstretched
+
+if TYPE_CHECKING:
+    from redbroker.engine.storage import Storage
+    from redbroker.settings.config import Settings
+
+log = logging.getLogger(logger_name(__name__))
+
+UNLOGGED_MAX = 10_000
+"""So many changes wait until a worker runs and writes them to its audit log. Older ones are dropped."""
+TAKEN_MAX = 100
+READ_MAX = 1_000
+TAKEN_TIMEOUT_MS = 30_000
+"""A worker that has not written the changes by then was killed."""
+DETAIL_CHARACTERS_MAX = 500
+"""Of each detail. A worker writes no more, and one change can have 100,000 offsets."""
+
+
+Note = tuple[tuple[bytes, ...], tuple[int | bytes, ...]]
+"""The last keys and arguments of a script that keeps a note with `keep_note.lua`. Both are empty if there is none."""
+
+
+class Unlogged:
+    """A list of changes that workers write to their audit logs."""
+
+    def __init__(self, storage: Storage, keys: MetaKeys | SecurityKeys) -> None:
+        self._storage, self._keys = storage, (keys.unlogged, keys.taken)
+        self._worker, self._calls = secrets.token_hex(8), 0
+
+    async def take(self) -> list[bytes]:
+        """Return some changes. Write them, and call this again: only then are they removed from Redis.
+
+        Another worker gets them if this one is killed before. Some lines may then be written twice, but none is lost.
+        """
+        args = (self._worker, self._calls, TAKEN_MAX, TAKEN_TIMEOUT_MS)
+        taken = list(await self._storage.run(script("take_changes"), self._keys, args))
+        self._calls += 1  # after an error, the next call returns what this one may have taken
+        return taken
+
+    async def waiting(self) -> list[bytes]:
+        """Return the changes that wait, or that a worker is writing, the oldest first. Some may be there twice."""
+        unlogged, taken = self._keys
+        found: list[bytes] = []
+        for read in range(0, UNLOGGED_MAX, READ_MAX):  # from the end: workers remove the first ones meanwhile
+            more = await self._storage.call(unlogged, "LRANGE", unlogged, -read - READ_MAX, -read - 1)
+            found[:0] = more
+            if len(more) < READ_MAX:
+                break
+        for value in await self._storage.call(taken, "HVALS", taken):
+            with contextlib.suppress(ValueError, TypeError, LookupError):  # apps can write anything here
+                found[:0] = [str(each).encode() for each in orjson.loads(value)["changes"]]
+        return found
+
+
+class Changes:
+    """`author` is who runs this process, `api` is sdk or command. In a worker, there are no notes, and no author."""
+
+    def __init__(self, storage: Storage, keys: MetaKeys, settings: Settings) -> None:
+        self._storage, self._keys, self._settings = storage, keys, settings
+        self._changed = anyio.Event()
+        self._unlogged = Unlogged(storage, keys)
+        self.author, self.api = "", "sdk"
+        self.stretch: Stretch = unstretched
+
+    def note(self, change: str, **details: str | int) -> Note:
+        """Return a note for the script that makes the change.
+
+        For example `note("delete topic", topic="orders")`. Never pass a record.
+        """
+        if not self.author:
+            return (), ()
+        texts = {name: str(value)[:DETAIL_CHARACTERS_MAX] for name, value in details.items()}
+        note = orjson.dumps({"author": self.author, "api": self.api, "change": change} | texts)
+        return (self._keys.unlogged,), (UNLOGGED_MAX - 1, note)
+
+    async def record(self, change: str, *, failure: KafkaError | None = None, **details: str | int) -> None:
+        """Note a change that was made; see `note`.
+
+        If it may have been made in spite of a `failure`, the note has the error. After another failure, there is no
+        note. If Redis does not respond, only a warning remains.
+        """
+        if failure is not None:
+            if not failure.may_be_done:
+                return
+            details["error"] = failure.message
+        keys, args = self.note(change, **details)
+        if not keys:
+            return
+        send = partial(self._storage.run, script("log_change"), (*keys, self._keys.changes), args)
+        try:
+            await send(fail_fast=failure is not None)
+        except KafkaError as error:
+            done = "is done" if failure is None else "may be done"
+            log.warning("%s %s, but the audit log of the workers will not have it: %s", change, done, error.message)
+
+    @contextlib.asynccontextmanager
+    async def recording(self, change: str, **details: str | int) -> AsyncIterator[None]:
+        """Note the change that the block makes."""
+        try:
+            yield
+        except KafkaError as error:
+            await self.record(change, failure=error, **details)
+            raise
+        await self.record(change, failure=None, **details)
+
+    async def take(self) -> list[bytes]:
+        """Return some notes, as JSON; see `Unlogged`."""
+        return await self._unlogged.take()
+
+    async def waiting(self) -> list[bytes]:
+        """Return the notes that no worker has written yet."""
+        return await self._unlogged.waiting()
+
+    def changed(self) -> None:
+        """End `wait`, because there are new notes."""
+        self._changed.set()
+
+    async def wait(self) -> None:
+        """Wait for new notes, at most the stretched `metadata_refresh_ms`, because a notification can be lost."""
+        with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * self.stretch()):
+            await self._changed.wait()
+        self._changed = anyio.Event()
+
+
+async def record_trim(changes: Changes, starts: Mapping[TopicPartition, int | KafkaError]) -> None:
+    """Note which records were deleted: those before `starts`. Some partitions may have an error instead."""
+    for name in dict.fromkeys(at.topic for at in starts):
+        found = {at: start for at, start in starts.items() if at.topic == name}
+        if trimmed := {at: start for at, start in found.items() if not isinstance(start, KafkaError)}:
+            await changes.record("delete messages", topic=name, before=places(trimmed))
+        if errors := {at: each for at, each in found.items() if isinstance(each, KafkaError) and each.may_be_done}:
+            partitions, failure = " ".join(map(str, errors)), next(iter(errors.values()))
+            await changes.record("delete messages", failure=failure, topic=name, partitions=partitions)
+
+
+async def record_alone(storage: Storage, settings: Settings, change: str, **details: str | int) -> None:
+    """Note a change by a command that opens no engine."""
+    changes = Changes(storage, MetaKeys(settings.key_prefix), settings)
+    changes.author, changes.api = this_user(), "command"
+    await changes.record(change, failure=None, **details)
+
+
+def assignments(configs: Mapping[str, object]) -> dict[str, str]:
+    """Return changed configs as details of a change: `set` has `name=value`, `unset` the names without a value."""
+    return {
+        "set": " ".join(f"{name}={value}" for name, value in configs.items() if value is not None),
+        "unset": " ".join(name for name, value in configs.items() if value is None),
+    }
+
+
+def places(offsets: Mapping[TopicPartition, int]) -> str:
+    """Return changed offsets as a detail of a change: `orders:0=500 orders:1=300`."""
+    return " ".join(f"{partition}={offset}" for partition, offset in offsets.items())
+
+
+def this_user() -> str:
+    """Return who runs this process: the user and the machine. What is not UTF-8 in a name is replaced."""
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):  # a container can run with a user id that has no name
+        user = str(os.getuid())
+    return os.fsencode(f"{user}@{socket.gethostname()}").decode(errors="replace")

@@ -1,0 +1,225 @@
+"""The newest lines of the audit logs of all workers and consoles, in Redis. The console shows them.
+
+    add ─► a queue in this process ─► run ─► rb-security:{meta}:audit_PART ─► read
+
+`add` never waits and never fails. Each part has its own limit, in the queue and in Redis, so that frequent events do
+not replace rare ones. See docs/decisions/0035-stored-audit-log.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import enum
+import logging
+import secrets
+import time
+from collections import deque
+from itertools import islice
+from typing import TYPE_CHECKING, NamedTuple
+
+import anyio
+import orjson
+
+from redbroker.base.backoff import Backoff
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import KafkaError
+from redbroker.engine.scripts import script
+
+if TYPE_CHECKING:
+    from redbroker.engine.keys import SecurityKeys
+    from redbroker.engine.storage import Storage
+
+__all__ = ["DROPPED", "Line", "Part", "StoredAudit"]
+
+log = logging.getLogger(logger_name(__name__))
+
+
+class Part(enum.StrEnum):
+    """A part of the stored log. Its name is that of its key."""
+
+    SECURITY = "audit_security"
+    """Changes of users, ACLs and quotas."""
+    CLIENTS = "audit_clients"
+    """Other changes by Kafka clients and in the console."""
+    COMMANDS = "audit_commands"
+    """Other changes by commands and apps. Apps can write any number of notes."""
+    OFFSETS = "audit_offsets"
+    """Offsets that Kafka clients have moved. Some do this all the time."""
+    DENIED = "audit_denied"
+    LOGINS = "audit_logins"
+    ALLOWED = "audit_allowed"
+
+
+KIB = 1_024
+BYTES_MAX = {
+    Part.SECURITY: 768 * KIB, Part.CLIENTS: 1_536 * KIB, Part.COMMANDS: 1_024 * KIB, Part.OFFSETS: 512 * KIB,
+    Part.DENIED: 512 * KIB, Part.LOGINS: 256 * KIB, Part.ALLOWED: 256 * KIB,
+}  # fmt: skip
+"""With the list of writers, this is less than 5 MiB."""
+CHANGES = (Part.SECURITY, Part.CLIENTS, Part.COMMANDS, Part.OFFSETS)
+"""These are also stored when Redis is full, because that is when people delete something."""
+WRITERS_MAX = 500
+BATCH_BYTES = 64 * KIB
+FIELDS_MAX, NAME_CHARACTERS_MAX, VALUE_CHARACTERS_MAX = 16, 40, 500
+READ_LINES = 500
+"""So many are read with one call."""
+GATHER_S = 0.1
+"""The pause after a write, in which the next batch grows."""
+RETRY_S_MAX = 5.0
+LAST_S = 2.0
+"""How long a process that stops tries to store its last lines."""
+DROPPED = "dropped"
+"""The event of a line that counts those for which the queue had no room."""
+
+
+class Line(NamedTuple):
+    """An event, and how often it has happened."""
+
+    time_ms: int
+    repeats: int
+    fields: dict[str, str]
+
+    def bounded(self) -> Line:
+        """Return the line as it is stored. An app can write a note of any size."""
+        first = islice(self.fields.items(), FIELDS_MAX)
+        return self._replace(fields={name[:NAME_CHARACTERS_MAX]: text[:VALUE_CHARACTERS_MAX] for name, text in first})
+
+    def pack(self) -> bytes:
+        """Return the line as JSON for Redis."""
+        return bytes(memoryview(orjson.dumps(tuple(self.bounded()))))  # a copy: orjson reserves at least 1 KiB
+
+    @classmethod
+    def unpack(cls, packed: bytes) -> Line:
+        """Return the line of this JSON. A later version may add values."""
+        time_ms, repeats, fields, *_ = orjson.loads(packed)
+        return cls(int(time_ms), int(repeats), {name: str(value) for name, value in fields.items()})
+
+
+def memory(packed: bytes) -> int:
+    """Return the most bytes that Redis needs for a line.
+
+    Its allocator rounds sizes up by at most a quarter, and a line of 2 KiB needs as much again for the stream's index.
+    """
+    return len(packed) * 3 // 2 + 64
+
+
+class _Queue:
+    """The lines of one part that are not in Redis yet. If there are too many, the oldest are dropped, and counted."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.lines: deque[tuple[bytes, int]] = deque()  # with the number of lines that each stands for
+        self.batch: list[bytes] = []
+        """What is being sent. It stays the same until Redis has confirmed it."""
+        self.number = 0
+        self.sending = asyncio.Lock()
+        self.bytes_max, self._bytes, self._dropped = bytes_max, 0, 0
+
+    def __len__(self) -> int:
+        return len(self.lines) + len(self.batch)
+
+    def add(self, packed: bytes) -> None:
+        self._append(packed, 1)
+        while self._bytes > self.bytes_max:
+            self._dropped += self._pop()[1]
+
+    def begin_batch(self) -> None:
+        now_ms = time.time_ns() // 1_000_000
+        if self._dropped:  # at the end, where the other lines do not replace it in Redis
+            self._append(Line(now_ms, self._dropped, {"event": DROPPED}).pack(), self._dropped)
+            self._dropped = 0
+        rest = self._bytes - BATCH_BYTES
+        while self.lines and self._bytes > rest:
+            self.batch.append(self._pop()[0])
+        self.number = max(self.number + 1, now_ms)  # a time, so that Redis forgets the writers that ended first
+
+    def _append(self, packed: bytes, count: int) -> None:
+        self.lines.append((packed, count))
+        self._bytes += memory(packed)
+
+    def _pop(self) -> tuple[bytes, int]:
+        self._bytes -= memory(self.lines[0][0])
+        return self.lines.popleft()
+
+
+class StoredAudit:
+    """Stores the lines of this process, and reads those of all."""
+
+    def __init__(self, storage: Storage, keys: SecurityKeys) -> None:
+        self._storage, self._keys, self._name = storage, keys, secrets.token_hex(8)
+        self._queues = {part: _Queue(BYTES_MAX[part]) for part in Part}
+        self._added = asyncio.Event()
+        self.problem = ""
+        """Why lines wait in this process, or an empty text."""
+
+    @property
+    def waiting(self) -> int:
+        """The number of lines that Redis has not confirmed."""
+        return sum(map(len, self._queues.values()))
+
+    def add(self, part: Part, line: Line) -> None:
+        """Store a line soon."""
+        self._queues[part].add(line.pack())
+        self._added.set()
+
+    async def run(self) -> None:
+        """Store the lines that are added. Never returns."""
+        backoff = Backoff(GATHER_S, RETRY_S_MAX)
+        while True:
+            await self._added.wait()
+            self._added.clear()
+            if await self.send():
+                backoff.failures = 0
+            else:
+                self._added.set()
+            await backoff.pause()
+
+    async def finish(self) -> None:
+        """Store the last lines, also if the task is cancelled."""
+        with anyio.move_on_after(LAST_S, shield=True):
+            while self.waiting and await self.send():
+                pass
+        if self.waiting:
+            log.warning("%d lines of the audit log are not in Redis, so the console will not show them.", self.waiting)
+
+    async def send(self) -> bool:
+        """Store the lines that wait now. Returns False if some must be sent again."""
+        problem = ""
+        for part in Part:
+            try:
+                await self._send(part)
+            except KafkaError as error:
+                problem = error.message
+        if problem and not self.problem:
+            log.warning("The audit log cannot be stored for the console, and is only written here: %s", problem)
+        self.problem = problem
+        return not problem
+
+    async def _send(self, part: Part) -> None:
+        queue, keys = self._queues[part], (getattr(self._keys, part), self._keys.audit_writers)
+        async with queue.sending:
+            for _ in range(queue.bytes_max // BATCH_BYTES + 2):  # all that wait now; then the other parts have a turn
+                if not queue:
+                    return
+                if not queue.batch:
+                    queue.begin_batch()
+                head = (f"{self._name} {part}", queue.number, WRITERS_MAX, queue.bytes_max, int(part in CHANGES))
+                lines = [word for packed in queue.batch for word in (memory(packed), packed)]
+                await self._storage.run(script("store_audit"), keys, [*head, *lines])
+                queue.batch = []
+
+    async def read(self, part: Part) -> tuple[list[Line], bool]:
+        """Return the lines of a part in the order of their arrival, and whether older ones were removed."""
+        key, start = getattr(self._keys, part), b"-"
+        lines: list[Line] = []
+        removed = False
+        for _ in range(BYTES_MAX[part] // memory(b"") // READ_LINES + 1):
+            entries = await self._storage.call(key, "XRANGE", key, start, "+", "COUNT", READ_LINES)
+            removed |= start == b"-" and bool(entries) and entries[0][0] != b"1-0"
+            for _, (_, _, _, packed, *_) in entries:
+                with contextlib.suppress(ValueError, TypeError, AttributeError):  # not stored by RedBroker
+                    lines.append(Line.unpack(bytes(packed)))
+            if len(entries) < READ_LINES:
+                break
+            start = b"(" + entries[-1][0]
+        return lines, removed

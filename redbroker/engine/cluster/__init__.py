@@ -1,1 +1,0 @@
-"""What all processes share: topics, configs, workers, the number of copies, and the memory of Redis."""

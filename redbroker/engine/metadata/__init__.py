@@ -1,0 +1,1 @@
+"""What all processes know of the cluster: its topics, configs, workers and users."""

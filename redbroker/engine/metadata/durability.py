@@ -1,0 +1,175 @@
+"""How many copies of a batch acks=all waits for.
+
+A copy is the Redis master or one of its replicas. The topic config `min.insync.replicas` sets the number. If it is
+unset, all copies must have the batch: Redis can promote any replica, and one without the batch would lose it. See
+`docs/durability.md`.
+
+Groups, committed offsets and metadata have no topic config. As for Kafka's internal topics, the broker config
+`min.insync.replicas` applies to them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.scripts import script
+from redbroker.engine.slots import SLOTS, key_slot
+
+if TYPE_CHECKING:
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.storage import ReplicaSource, Storage
+    from redbroker.settings.config import Settings
+
+log = logging.getLogger(logger_name(__name__))
+
+MIN_INSYNC = "min.insync.replicas"
+
+KNOWN_FROM = {
+    "setting": "by the setting replicas",
+    "cluster": "by the cluster",
+    "sentinel": "by Sentinel",
+    "seen": "seen so far",
+    "voters": "by the voters",
+}
+
+
+class Durability:
+    """The number of copies by topic and hash slot. `replica_counts.py` counts the replicas."""
+
+    __slots__ = (
+        "_by_slot", "_dynamic_min_insync", "_in_sync_min", "_static_min_insync", "_timeout_ms",
+        "on_unconfirmed", "replicas_max", "replicas_min", "source",
+    )  # fmt: skip
+
+    def __init__(self, settings: Settings, replicas_seen: int, source: ReplicaSource = "seen") -> None:
+        self.replicas_min = self.replicas_max = replicas_seen if settings.replicas is None else settings.replicas
+        """The number of replicas of the master with the fewest, and of the one with the most."""
+        self.source: ReplicaSource = source if settings.replicas is None else "setting"
+        self._by_slot = [self.replicas_min] * SLOTS
+        self._static_min_insync = settings.min_insync_replicas
+        self._dynamic_min_insync: int | None = None
+        self._timeout_ms = settings.storage_timeout_ms
+        self._in_sync_min = 0
+        self.on_unconfirmed: Callable[[str], None] | None = None
+        """If set, `write` calls it with a warning instead of raising REQUEST_TIMED_OUT."""
+
+    def set_replicas(self, masters: Iterable[tuple[Sequence[tuple[int, int]], int]]) -> None:
+        """Set the number of replicas of each master, which is given by its ranges of slots."""
+        replicas = []
+        for ranges, number in masters:
+            replicas.append(number)
+            for first, last in ranges:
+                self._by_slot[first : last + 1] = [number] * (last + 1 - first)
+        self.replicas_min, self.replicas_max = min(replicas), max(replicas)
+
+    def use_in_sync_copies(self, copies_min: int) -> None:
+        """Voters keep the in-sync copies, at least `copies_min`. acks=all waits for all of them."""
+        self._in_sync_min = copies_min
+
+    def use_broker_configs(self, configs: Mapping[str, str]) -> None:
+        """Apply the dynamic broker configs, which override the settings."""
+        copies = configs.get(MIN_INSYNC)
+        self._dynamic_min_insync = None if copies is None else int(copies)
+
+    def replicas(self, slot: int) -> int:
+        """The number of replicas of the master that serves a slot."""
+        return self._by_slot[slot]
+
+    def copies(self, topic: Topic | None, slot: int) -> int:
+        """How many copies, including the master, acks=all waits for. `topic` is None for metadata.
+
+        With voters, acks=all waits for all copies in sync, and this is their smallest number.
+        """
+        wanted = self._min_insync if topic is None else topic.min_insync_replicas or self._min_insync
+        if self._in_sync_min:  # as in Kafka, a topic needs no more copies than there are
+            return max(min(wanted or 0, 1 + self._by_slot[slot]), self._in_sync_min)
+        return wanted or 1 + self._by_slot[slot]
+
+    async def write(
+        self, storage: Storage, operation: str, keys: tuple[bytes, ...], args: Sequence[Any], *,
+        repeatable: bool = True, required: bool = False,
+    ) -> Any:  # fmt: skip
+        """Run a script that changes metadata, and wait until as many copies have it as acks=all requires.
+
+        Raises REQUEST_TIMED_OUT if the script ran, but too few copies confirmed it in time. If the change cannot be
+        repeated, for example because the topic exists then, this is only a warning. See also `on_unconfirmed`, which
+        has no effect if the copies are `required`.
+        """
+        replicas = self.copies(None, key_slot(keys[0])) - 1
+        reply, acked = await storage.run_acked(
+            script(operation), keys, args, replicas=replicas, timeout_ms=self._timeout_ms
+        )
+        if acked < replicas:
+            few = "not all copies in sync" if self._in_sync_min else f"only {acked} of {replicas} replicas"
+            sentence = f"The change is stored, but {few} confirmed it in time."
+            if self.on_unconfirmed is not None and not required:
+                self.on_unconfirmed(sentence)
+            elif repeatable:
+                raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, sentence)
+            else:
+                log.warning("%s: %s A failover may lose it. fix: start the missing replicas.", operation, sentence)
+        return reply
+
+    def check(self, configs: Mapping[str, str], before: Mapping[str, str]) -> None:
+        """Reject a new `min.insync.replicas` that exceeds the number of copies, because acks=all would always fail.
+
+        With voters, such a number means all copies, as in Kafka.
+        """
+        if self._in_sync_min:
+            return
+        wanted = configs.get(MIN_INSYNC)
+        if wanted is not None and wanted != before.get(MIN_INSYNC) and int(wanted) > self.replication_factor:
+            copies = counted(self.replication_factor, self.replication_factor, "copy", "copies")
+            raise KafkaError(
+                ErrorCode.INVALID_CONFIG,
+                f"{MIN_INSYNC} = {wanted} is too high: Redis has only {copies} of each partition, and acks=all would"
+                " always fail. Add replicas, or leave it unset: then acks=all waits for all copies.",
+            )
+
+    @property
+    def copies_default(self) -> int:
+        """The copies for topics that set no number, on the master with the fewest replicas."""
+        return max(self._min_insync or self.copies_if_unset, self._in_sync_min)
+
+    @property
+    def copies_if_unset(self) -> int:
+        """The same if nothing sets `min.insync.replicas`: its default."""
+        return self._in_sync_min or self.replication_factor
+
+    @property
+    def waits_for_all(self) -> bool:
+        """True if acks=all waits for all copies, unless a topic sets another number."""
+        return self._min_insync is None and not self._in_sync_min
+
+    @property
+    def known_from(self) -> str:
+        """Where the number of copies comes from."""
+        if self._dynamic_min_insync is not None:
+            return f"broker config {MIN_INSYNC}"
+        if self._static_min_insync is not None:
+            return "min_insync_replicas"
+        return f"{counted(self.replicas_min, self.replicas_max, 'replica', 'replicas')} {KNOWN_FROM[self.source]}"
+
+    @property
+    def replication_factor(self) -> int:
+        """The number of copies of every partition, including the master."""
+        return 1 + self.replicas_min
+
+    @property
+    def _min_insync(self) -> int | None:
+        return self._dynamic_min_insync or self._static_min_insync
+
+    def __str__(self) -> str:
+        if self._in_sync_min:
+            return f"{counted(self.copies_default, 1 + self.replicas_max, 'copy', 'copies')} (all in sync)"
+        most = self._min_insync or 1 + self.replicas_max
+        return f"{counted(self.copies_default, most, 'copy', 'copies')} ({self.known_from})"
+
+
+def counted(fewest: int, most: int, one: str, many: str) -> str:
+    """Format a number or range: `1 copy`, `2 copies`, `1 to 2 copies`."""
+    return f"{fewest} {one if fewest == 1 else many}" if fewest == most else f"{fewest} to {most} {many}"

@@ -1,0 +1,85 @@
+"""The copy that a process has of the list of groups, or of transactional ids.
+
+All workers read these lists every few seconds. In a large cluster, they read only the entries that have changed.
+
+Older workers and apps do not note their changes, and a failover can undo some. So the whole list is read if its size
+differs from that of the copy, and as often as `whole_list_s` allows. In a small cluster, that is each time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from time import monotonic
+from typing import TYPE_CHECKING
+
+from redbroker.base.types import portions
+from redbroker.engine.scripts import script
+from redbroker.engine.storage import parse_hash
+from redbroker.engine.stretch import stretch_for
+
+if TYPE_CHECKING:
+    from redbroker.engine.storage import Storage
+
+ENTRIES_PER_S = 20_000
+"""How many entries all workers together read per second, if nothing requires it. Hundreds of workers read fewer."""
+SMALL_S = 1.0
+"""If `ENTRIES_PER_S` allows a read at this interval, the list is always read."""
+SPREAD = 0.5, 1.0
+"""Each process uses such a share of the interval, so that those that have started together read at different times."""
+WORDS_AT_ONCE = 4_000
+
+
+def whole_list_s(size: int, readers: int) -> float:
+    """The longest time between two reads of a whole list."""
+    return size * max(1, readers) / ENTRIES_PER_S * stretch_for(readers)
+
+
+class ListCopy:
+    """A copy of the hash `listed`. `changed` is the key of its latest changes, `workers` that of the workers."""
+
+    def __init__(
+        self, storage: Storage, listed: bytes, changed: bytes, workers: bytes, clock: Callable[[], float] = monotonic
+    ) -> None:
+        self._storage, self._keys, self._clock = storage, (listed, changed, workers), clock
+        self._entries: dict[str, bytes] = {}
+        self._position = -1
+        self._read_s = 0.0  # when the whole list was read
+        self._spread = random.uniform(*SPREAD)
+        self._reading = asyncio.Lock()
+
+    async def read(self) -> dict[str, bytes]:
+        """Return the current entries: the same object until one of them changes. Do not modify it."""
+        async with self._reading:
+            position, complete, size, readers, changes = await self._storage.run(
+                script("read_list_changes"), self._keys, (self._position,)
+            )
+            entries = self._entries
+            if changes:
+                entries = {name: value for name, value in (entries | parse_hash(changes)).items() if value}
+            interval_s = whole_list_s(size, readers)
+            due = interval_s <= SMALL_S or self._clock() - self._read_s >= interval_s * self._spread
+            if due or not complete or len(entries) != size:
+                entries = await self._read_all()
+            if entries is not self._entries and entries != self._entries:
+                self._entries = entries
+            self._position = position
+            return self._entries
+
+    async def store(self, name: str, value: bytes) -> None:
+        """Add or replace an entry in Redis."""
+        await self._storage.run(script("change_list"), self._keys[:2], (name, value))
+
+    async def remove(self, name: str) -> None:
+        """Remove an entry from Redis."""
+        await self.store(name, b"")
+
+    async def _read_all(self) -> dict[str, bytes]:
+        key, entries = self._keys[0], dict[str, bytes]()
+        for number, words in enumerate(portions(await self._storage.call(key, "HGETALL", key), WORDS_AT_ONCE)):
+            if number:
+                await asyncio.sleep(0)
+            entries |= parse_hash(words)
+        self._read_s = self._clock()
+        return entries

@@ -1,0 +1,108 @@
+"""Rules of the cluster that a process still has as its own settings.
+
+Such a process logs where they belong, and stores them in Redis while it runs, so that commands can show them. Other
+processes store nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import shlex
+from collections.abc import Collection, Mapping
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+import anyio
+import orjson
+
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import KafkaError
+from redbroker.engine.scripts import script
+from redbroker.settings.config import DEFAULTS
+from redbroker.settings.kafka_configs.tables import RULES
+from redbroker.settings.kafka_configs.values import as_text
+
+if TYPE_CHECKING:
+    from redbroker.engine.keys import MetaKeys
+    from redbroker.engine.lifetime import Lifetime
+    from redbroker.engine.metadata.configs import Configs
+    from redbroker.engine.storage import Storage
+
+log = logging.getLogger(logger_name(__name__))
+
+RENEW_S = 20.0
+EXPIRATION_MS = 60_000
+PROCESSES_MAX = 1_000
+LEAVE_S = 0.5
+"""How long a process that ends waits for Redis. Otherwise its entry expires."""
+
+Values = dict[str, dict[str, list[str]]]
+"""The names of processes, by the broker config and by their value for it."""
+
+
+def set_command(config: str, value: str) -> str:
+    """The command that makes this value a rule of the cluster."""
+    return f"redbroker cluster config --set {shlex.quote(f'{config}={value}')}"
+
+
+class OwnRules:
+    """Announces those of this process, and reads those of all."""
+
+    def __init__(self, storage: Storage, keys: MetaKeys, configs: Configs, lifetime: Lifetime) -> None:
+        self._storage, self._key, self._configs, self._lifetime = storage, keys.own_rules, configs, lifetime
+
+    def announce(self, process: str, instance: str = "", but: Collection[str] = ()) -> None:
+        """Announce the settings that differ from their defaults, except `but`, until the engine closes.
+
+        An entry replaces an earlier one with the same `process` and `instance`.
+        """
+        values = {name: getattr(self._configs.own_settings, name) for name in RULES if name not in but}
+        own = {name: as_text(value) for name, value in values.items() if value != DEFAULTS[name]}
+        if own:
+            self._lifetime.at_end(lambda: self._leave(process + instance))
+            self._lifetime.run(self._renew(process + instance, process, own))
+
+    async def read(self) -> Values:
+        """The own values of all processes that run."""
+        now_s, _ = await self._storage.call(self._key, "TIME")
+        entries: set[tuple[str, str, str]] = set()
+        for stored in (await self._storage.call(self._key, "HGETALL", self._key))[1::2]:
+            ends_ms, _, text = stored.partition(b" ")
+            with contextlib.suppress(AttributeError, KeyError, TypeError, ValueError):  # of a later version
+                if int(ends_ms) > int(now_s) * 1000:
+                    entry = orjson.loads(text)
+                    entries |= {(config, str(value), str(entry["process"])) for config, value in entry["rules"].items()}
+        found: Values = {}
+        for config, value, process in sorted(entries):
+            found.setdefault(config, {}).setdefault(value, []).append(process)
+        return found
+
+    async def _renew(self, field: str, process: str, own: Mapping[str, str]) -> None:
+        entry = orjson.dumps({"process": process, "rules": {RULES[name]: value for name, value in own.items()}})
+        while True:
+            for name, value in own.items():
+                _log_once(name, value, self._configs.broker.get(RULES[name]))
+            try:
+                await self._storage.run(
+                    script("announce_rules"), (self._key,), (field, EXPIRATION_MS, PROCESSES_MAX, entry)
+                )
+            except KafkaError as error:
+                log.debug("The own rules were not announced: %s", error)
+            await anyio.sleep(RENEW_S)
+
+    async def _leave(self, field: str) -> None:
+        with contextlib.suppress(KafkaError), anyio.move_on_after(LEAVE_S):
+            await self._storage.call(self._key, "HDEL", self._key, field, fail_fast=True)
+
+
+@lru_cache(1_000)
+def _log_once(setting: str, own: str, of_cluster: str | None) -> None:
+    """Log where a setting belongs. Clients can be opened again and again, so each line appears once in a process."""
+    config = RULES[setting]
+    if of_cluster is None:
+        log.info("%s=%s applies only to this process. For all: %s", setting, own, set_command(config, own))
+    else:
+        level = logging.INFO if own == of_cluster else logging.WARNING
+        sentence = "%s=%s has no effect, because the cluster has %s=%s. Remove the setting."
+        log.log(level, sentence, setting, own, config, of_cluster)

@@ -1,0 +1,77 @@
+"""Spread partitions and groups over the workers by rendezvous hashing.
+
+Every process computes the same owner for a key. When a worker leaves, only its own keys move.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from array import array
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import NamedTuple
+
+from redbroker.engine.metadata.features import ANNOUNCED, Levels
+from redbroker.wire.weights import heaviest, is_heaviest
+
+SEEDS_MAX = 20_000
+
+
+class Worker(NamedTuple):
+    """A worker and the address that clients connect to.
+
+    `listeners` has the name, host and port of each listener, and `settings` a hash of each setting that must be the
+    same in all workers. Both are empty for a worker of an older version. `features`: see features.py.
+    """
+
+    node_id: int
+    host: str
+    port: int
+    rack: str | None = None
+    listeners: tuple[tuple[str, str, int], ...] = ()
+    settings: tuple[tuple[str, str], ...] = ()
+    features: Levels = ANNOUNCED
+
+    def __str__(self) -> str:
+        """The address that clients connect to; with several listeners, each with its name."""
+        if len(self.listeners) < 2:
+            return f"{self.host}:{self.port}"
+        return " ".join(f"{name}={host}:{port}" for name, host, port in self.listeners)
+
+    def at(self, listener: str) -> Worker | None:
+        """Return the worker with its address for clients of this listener, or None if it does not have the listener."""
+        if not self.listeners:
+            return self
+        for name, host, port in self.listeners:
+            if name == listener:
+                return self._replace(host=host, port=port)
+        return None
+
+
+class Rendezvous:
+    """A set of workers. The owner of a key is the worker with the highest weight for it."""
+
+    __slots__ = ("_places", "_seeds", "workers")
+
+    def __init__(self, workers: Iterable[Worker]) -> None:
+        self.workers: tuple[Worker, ...] = tuple(sorted(workers))
+        self._places = {worker.node_id: place for place, worker in enumerate(self.workers)}
+        self._seeds = array("Q", [_seed(worker.node_id) for worker in self.workers]).tobytes()
+
+    def owner(self, key: str) -> Worker:
+        """The worker that owns a key. There must be at least one worker."""
+        return self.workers[0 if len(self.workers) == 1 else heaviest(_hash(key), self._seeds)]
+
+    def owns(self, node_id: int, key: str) -> bool:
+        """Whether this node owns a key. With many workers, this is faster than `owner`."""
+        place = self._places.get(node_id)
+        return place is not None and (len(self.workers) == 1 or is_heaviest(_hash(key), self._seeds, place))
+
+
+@lru_cache(maxsize=SEEDS_MAX)
+def _seed(node_id: int) -> int:
+    return _hash(f"worker:{node_id}")
+
+
+def _hash(key: str) -> int:
+    return int.from_bytes(hashlib.blake2b(key.encode(), digest_size=8).digest(), "big")

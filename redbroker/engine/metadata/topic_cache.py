@@ -1,0 +1,116 @@
+"""The topics as this process has last read them from Redis."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from redbroker.base.errors import KafkaError
+from redbroker.engine.metadata.topic import Topic, unpack_topic
+from redbroker.settings.kafka_configs.values import static_configs, topic_defaults
+
+if TYPE_CHECKING:
+    from redbroker.settings.config import Settings
+
+
+class TopicCache:
+    """All topics, by name and id. A topic's object stays the same until the topic changes."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._static = static_configs(settings)
+        self._broker_configs: Mapping[str, str] = {}
+        self._defaults: Mapping[str, str] = topic_defaults({}, self._static)
+        self._topics: dict[str, Topic] = {}
+        self._by_id: dict[UUID, Topic] = {}
+        self._stored: dict[str, bytes] = {}  # by name: the JSON of each topic
+        self._tiered: set[str] = set()
+        self._dotted: dict[str, str] = {}  # names with `.`, by their spelling with `_`
+        self._watchers: set[Callable[[], None]] = set()
+        self.version = 0
+        """Grows with each change. Callers compare it to notice changes."""
+
+    def default(self, config: str) -> str:
+        """The value of a topic config in a new topic."""
+        return self._defaults[config]
+
+    def get(self, name: str) -> Topic | None:
+        """The topic with this name, or None."""
+        return self._topics.get(name)
+
+    def by_id(self, topic_id: UUID) -> Topic | None:
+        """The topic with this id, or None."""
+        return self._by_id.get(topic_id)
+
+    def all(self) -> Mapping[str, Topic]:
+        """All topics by name. The mapping follows later changes."""
+        return MappingProxyType(self._topics)
+
+    def watch(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` whenever `version` grows. Returns a function that ends this."""
+        self._watchers.add(callback)
+        return lambda: self._watchers.discard(callback)
+
+    # --- private: used by Topics ---------------------------------------------------------------------------
+
+    def _update(self, topics: Mapping[str, bytes], broker_configs: Mapping[str, str]) -> None:
+        """Replace these topics by their JSON; an empty value removes one. The broker configs determine the defaults.
+
+        If one cannot be read, it raises the error after it has replaced the others.
+        """
+        if broker_configs != self._broker_configs:
+            self._broker_configs, defaults = broker_configs, topic_defaults(broker_configs, self._static)
+            if defaults != self._defaults:  # they are part of each topic, so all must be unpacked again
+                self._defaults, topics = defaults, {**self._stored, **topics}
+        errors = []
+        for name, stored in topics.items():
+            try:
+                if stored:
+                    self._put(name, stored)
+                elif name in self._topics:
+                    self._remove(self._topics[name])
+            except KafkaError as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
+
+    def _unpack(self, name: str, stored: bytes) -> Topic:
+        return unpack_topic(name, stored, self._defaults)
+
+    def _put(self, name: str, stored: bytes) -> Topic:
+        before = self._topics.get(name)
+        if before is not None and self._stored[name] == stored and before.defaults is self._defaults:
+            return before
+        topic = self._unpack(name, stored)
+        if before is not None:
+            self._by_id.pop(before.id, None)
+        self._topics[name] = self._by_id[topic.id] = topic
+        self._stored[name] = stored
+        (self._tiered.add if topic.tiered else self._tiered.discard)(name)
+        if "." in name:
+            self._dotted[name.replace(".", "_")] = name
+        self._notify()
+        return topic
+
+    def _remove(self, topic: Topic) -> None:
+        """Remove a topic, unless another one has its name now."""
+        name, flat = topic.name, topic.name.replace(".", "_")
+        cached = self._topics.get(name)
+        if cached is not None and cached.id == topic.id:
+            del self._topics[name], self._stored[name]
+            self._by_id.pop(topic.id, None)
+            self._tiered.discard(name)
+            if self._dotted.get(flat) == name:
+                del self._dotted[flat]
+            self._notify()
+
+    def _colliding(self, name: str) -> str | None:
+        """The topic whose name differs from this one at most in `.` and `_`."""
+        flat = name.replace(".", "_")
+        return flat if flat in self._topics else self._dotted.get(flat)
+
+    def _notify(self) -> None:
+        self.version += 1
+        for callback in tuple(self._watchers):
+            callback()

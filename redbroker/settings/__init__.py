@@ -1,0 +1,1 @@
+"""The settings of a process, the rules of the cluster, and Kafka's configs."""

@@ -1,0 +1,541 @@
+"""The settings of a process: names, defaults, limits and descriptions, and how they are read.
+
+Set `storage_url` with the flag `--storage-url` (some commands have shorter flags), the environment variable
+`REDBROKER_STORAGE_URL`, or the line `storage_url = "…"` in the TOML file that `REDBROKER_CONFIG` names. Names end with
+their unit (`_ms`, `_bytes`).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, ClassVar, Literal
+
+from redbroker.base import earlier_names
+from redbroker.base.errors import did_you_mean
+from redbroker.base.text_files import as_utf8, env_value
+from redbroker.settings.cluster_rules import ClusterRules
+from redbroker.settings.fields import Field, field, fields_of
+from redbroker.settings.inner_limits import InnerLimits
+
+ENV_PREFIX = "REDBROKER_"
+
+SERVICE_LINK = re.compile(
+    r"""REDBROKER_ (\w+_)? (
+        SERVICE_HOST=[\d.a-f:]+ | SERVICE_PORT(_\w+)?=\d+ | PORT(_\d+_(TCP|UDP|SCTP))?=(tcp|udp|sctp)://\S+:\d+
+        | PORT_\d+_(TCP|UDP|SCTP)_(PROTO=(tcp|udp|sctp) | PORT=\d+ | ADDR=[\d.a-f:]+)
+    )""",
+    re.VERBOSE | re.ASCII,
+)
+"""Variables that Kubernetes adds to every pod if a Service has a name like `redbroker`. They are not settings."""
+
+
+WORKERS_ONLY = frozenset(
+    {
+        "host", "port", "advertise", "listeners", "rack", "workers",
+        "allow_anonymous", "tls_cert_file", "tls_key_file", "tls_client_ca_file", "tls_principal_mapping_rules",
+        "http_port", "http_host", "http_users_file", "http_tokens_file", "http_allow_anonymous",
+        "http_tls", "http_client_subjects", "console",
+        "frame_bytes_max", "control_frame_bytes_max", "frame_bytes_in_flight_max",
+        "connections_max", "requests_in_flight_max", "idle_connection_ms", "stalled_connection_ms",
+        "recent_bytes_max", "fetch_bytes_max", "fetch_wait_ms_max", "fetch_sessions_max", "share_sessions_max",
+        "drain_ms",
+        "metrics_age_ms", "metrics_timeout_ms", "metrics_topics_max", "metrics_partitions_max", "metrics_groups_max",
+        "metrics_kafka_names", "log_format", "log_level", "oauth_jwks_url", "oauth_tls_ca_file",
+        "oauth_issuer", "oauth_audience", "oauth_principal_claim", "oauth_clock_skew_ms",
+        "acls", "super_users", "allow_everyone_if_no_acl_found", "audit_allowed_requests",
+        "group_share_renewals",
+        "sasl_secrets_without_tls", "login_timeout_ms", "connections_max_reauth_ms", "copy_timeout_ms",
+        "tier_url", "tier_object_bytes", "tier_upload_ms", "tier_cache_bytes",
+    }
+)  # fmt: skip
+"""Settings that only workers and voters use. The SDK uses the others, too, except `COMMANDS_ONLY`."""
+COMMANDS_ONLY = frozenset(
+    {
+        "bootstrap_server", "kafka_username", "kafka_password_file", "kafka_mechanism",
+        "kafka_tls_ca_file", "kafka_tls_cert_file", "kafka_tls_key_file",
+    }
+)  # fmt: skip
+
+
+class SettingsError(ValueError):
+    """A setting is unknown or has a wrong value; the message names it."""
+
+
+def _own_prefix(value: str) -> str:
+    """Reject the prefix of the users and ACLs of another cluster (see `SecurityKeys`)."""
+    if value.endswith("-security"):
+        raise ValueError("it must not end with -security, because users and ACLs have such keys")
+    return value
+
+
+def _url(value: str) -> str:
+    """Return the URL with its scheme in lower case, as in `Redis://host`."""
+    scheme, colon, rest = value.strip().partition(":")
+    return scheme.lower() + colon + rest
+
+
+def _registry_url(value: str) -> str:
+    """Reject what is not the URL of a schema registry."""
+    if not re.fullmatch(r"https?://\S+(, +https?://\S+)*|mock://\S*", url := _url(value)):
+        raise ValueError("expected a URL that begins with http:// or https://, or mock:// for a registry in memory")
+    return url
+
+
+def _host(value: str) -> str:
+    """Return an address to listen on. Reject one with a port: it would be asked for as the name of a host."""
+    if value.count(":") == 1 or "/" in value:
+        raise ValueError("expected an address without a port, such as 0.0.0.0; the port is another setting")
+    return value.strip("[]")
+
+
+def host_and_port(address: object) -> tuple[str, int]:
+    """Split an address to listen on. Raises ValueError if it is none."""
+    found = isinstance(address, str) and re.fullmatch(r"(?:\[([\w:.%]+)\]|([\w.-]+)):([0-9]{1,5})", address.strip())
+    if not found or int(found[3]) > 65535:
+        raise ValueError("expected HOST:PORT, such as 0.0.0.0:8080, or 127.0.0.1:8080 for this machine only")
+    return found[1] or found[2], int(found[3])
+
+
+def _address(value: str) -> str:
+    host_and_port(value)
+    return value
+
+
+def _mechanism(value: str) -> str:
+    """Return the name of a SASL mechanism in upper case."""
+    if (name := value.strip().upper()) not in ("SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN", "OAUTHBEARER"):
+        raise ValueError("expected SCRAM-SHA-512, SCRAM-SHA-256, PLAIN or OAUTHBEARER")
+    return name
+
+
+def _names(value: str) -> list[str]:
+    """Split a text with names of users and certificates: `alice,bob` or `alice;CN=operator,O=Acme`.
+
+    The names of certificates contain commas, so semicolons are between them. Then commas separate nothing.
+    """
+    names = []
+    for each in re.split(r"[;\n]", value):
+        parts = [part for part in re.split(r"(?<!\\),", each) if part.strip()]
+        if len({"=" in part for part in parts}) > 1:
+            raise ValueError("the names of certificates contain commas, so write ; between names, and \\, in a name")
+        names += [each] if "=" in each or ";" in value else parts
+    return [name.strip() for name in names if name.strip()]
+
+
+def _listeners(value: str) -> list[str]:
+    """Split a text with listeners. Their options begin with commas, and other people write commas between listeners."""
+    return [each for each in re.split(r"[\s;]+|,(?=[\w-]+=\w+://)", re.sub(r"\s*,\s*", ",", value)) if each]
+
+
+def _principals(value: tuple[str, ...]) -> tuple[str, ...]:
+    """Return principals: `User:alice` for `alice` and `user:alice`."""
+    return tuple(f"User:{re.sub('^user:', '', user.strip(), flags=re.IGNORECASE).strip()}" for user in value)
+
+
+class Settings(ClusterRules, InnerLimits):
+    """The settings of a worker and of the engine. A setting with `repr=False` can contain a secret: it is not shown.
+
+    `model_fields`, `model_copy` and `model_dump` are as in the settings of the SDK, which are pydantic models.
+    """
+
+    model_fields: ClassVar[Mapping[str, Field]]
+
+    def __init__(self, **given: Any) -> None:
+        """Read the settings. Those in `given` override environment variables, and these override the file."""
+        known = {
+            name: value
+            for name, value in _variables().items()
+            if (setting := setting_name(name)) in self.model_fields and (value or _can_be_empty(setting))
+        }
+        values = {**_stored(), **_by_setting(known), **_by_setting(given)}
+        self.__dict__.update(DEFAULTS)
+        self.__dict__.update({name: _parse(name, value) for name, value in values.items()})
+
+    def __setattr__(self, name: str, value: object) -> None:
+        raise AttributeError(f"{name} cannot be changed. Fix: settings.model_copy(update={{{name!r}: …}}).")
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Settings) and self.__dict__ == other.__dict__
+
+    def __hash__(self) -> int:
+        return hash(tuple(self.__dict__.values()))
+
+    def __repr__(self) -> str:
+        shown = [f"{name}={value!r}" for name, value in vars(self).items() if self.model_fields[name].repr]
+        return f"Settings({', '.join(shown)})"
+
+    def model_copy(self, *, update: Mapping[str, Any]) -> Settings:
+        """Return these settings with other values for some. The values are not checked."""
+        copy = object.__new__(Settings)
+        copy.__dict__.update({**self.__dict__, **update})
+        return copy
+
+    def model_dump(self) -> dict[str, Any]:
+        """Return all values as JSON can represent them. `Settings(**values)` reads them."""
+        return {name: str(value) if isinstance(value, Path) else value for name, value in vars(self).items()}
+
+    # --- storage ---------------------------------------------------------------------------------------------
+    storage_url: str = field(
+        "embedded:",
+        repr=False,
+        then=_url,
+        description="Redis server that stores all data: embedded:[DIR] (default folder: ~/.local/share/redbroker),"
+        " redis://, rediss://, unix://, redis+sentinel://H:P,H:P/NAME or redis+voters://H:P,H:P,H:P. A Redis Cluster is"
+        " detected automatically.",
+    )
+    storage_username: str | None = field(None, description="Redis user, if storage_url has none.")
+    storage_password_file: Path | None = field(
+        None,
+        description="File with the Redis password. It is read for each new connection, so a new password needs no"
+        " restart.",
+    )
+    credential_provider: object | None = field(
+        None,
+        repr=False,
+        description="Where a Redis login that expires comes from, for example with AWS IAM: MODULE:FUNCTION, which"
+        " returns a CredentialProvider of redis-py. The SDK also accepts the provider itself.",
+    )
+    storage_sentinel_username: str | None = field(None, description="User at the Sentinels.")
+    storage_sentinel_password_file: Path | None = field(
+        None, description="File with the password for the Sentinels, read for each new connection."
+    )
+    storage_voters_password_file: Path | None = field(
+        None,
+        description="File with the password of the voters (redis+voters://). Voters require it, and workers send it.",
+    )
+    key_prefix: str = field(
+        "rb",
+        then=_own_prefix,
+        pattern=r"^[A-Za-z0-9._-]{1,32}$",
+        description="Prefix of every Redis key: at most 32 letters, digits, '.', '_' and '-'.",
+    )
+    storage_timeout_ms: int = field(
+        5_000,
+        ge=100,
+        description="Timeout of a Redis call. If one of several masters hangs, reads from the others wait a tenth"
+        " of this, once.",
+    )
+    storage_start_ms: int = field(
+        60_000,
+        ge=0,
+        description="How long a worker or an app waits for Redis when it starts. The log shows the reason.",
+    )
+    storage_tls_ca_file: Path | None = field(None, description="File with the CA certificates for rediss://.")
+    storage_tls_cert_file: Path | None = field(None, description="File with the client certificate for rediss://.")
+    storage_tls_key_file: Path | None = field(None, description="File with the private key of the client certificate.")
+    storage_tls_verify: bool = field(True, description="Verify the certificate of the Redis server.")
+    copy_timeout_ms: int = field(
+        2_000,
+        ge=200,
+        description="Voters only: a copy that does not respond, or lags, for this time is no longer in sync. If it is"
+        " the master, another copy replaces it.",
+    )
+    replicas: int | None = field(
+        None,
+        ge=0,
+        le=8,
+        description="Replicas per Redis master. If unset: the number that the cluster or Sentinel reports, or the"
+        " most ever seen.",
+    )
+    strict: bool = field(False, description="Do not start if a check of the Redis servers finds a risk of data loss.")
+
+    # --- Kafka port and HTTP port ----------------------------------------------------------------------------
+    host: str = field("127.0.0.1", then=_host, description="Address that the Kafka port listens on.")
+    port: int = field(9092, ge=0, le=65535, description="Kafka port; 0 selects a free one.")
+    advertise: str | None = field(
+        None,
+        pattern=r"^(\[[0-9A-Fa-f:.]+\]|[^\s:\[\]$<>{}/]+):\d{1,5}$",
+        description="HOST:PORT that clients connect to, for example kafka.example.com:9092.",
+    )
+    listeners: tuple[str, ...] = field(
+        (),
+        split=_listeners,
+        description="Addresses for Kafka clients, instead of host, port and advertise:"
+        " NAME=PROTOCOL://HOST:PORT[,advertise=HOST:PORT][,client_auth=requested|required], separated by spaces."
+        " PROTOCOL is plaintext, ssl, sasl_plaintext or sasl_ssl.",
+    )
+    allow_anonymous: bool = field(
+        False,
+        description="Accept Kafka clients without a login, although other machines can connect. For a voter: accept"
+        " clients without a password.",
+    )
+    tls_cert_file: Path | None = field(
+        None,
+        description="PEM file with the certificate of the listeners with TLS, or of a voter, then the ones that signed"
+        " it. A changed file is used without a restart.",
+    )
+    tls_key_file: Path | None = field(
+        None, description="PEM file with its private key. If unset, the key is in tls_cert_file."
+    )
+    tls_client_ca_file: Path | None = field(
+        None, description="PEM file with the CA certificates that sign client certificates."
+    )
+    tls_principal_mapping_rules: str = field(
+        "DEFAULT",
+        description="Rules that make principals of the subjects of client certificates, as in Kafka's"
+        " ssl.principal.mapping.rules: RULE:pattern/replacement/[LU] or DEFAULT, separated by commas.",
+    )
+    http_port: int | None = field(
+        None,
+        ge=0,
+        le=65535,
+        description="Port of /metrics, the health probes and the console; 0: a free one. If unset, there is none.",
+    )
+    http_host: str = field("127.0.0.1", then=_host, description="Address that the HTTP port listens on.")
+    http_users_file: Path | None = field(
+        None,
+        description="File with a line `user:bcrypt-hash` for each user of the HTTP port, as `htpasswd -B` writes it."
+        " /livez and /readyz need no login.",
+    )
+    http_tokens_file: Path | None = field(
+        None, description="File with bearer tokens for the HTTP port, one per line, each at least 16 characters long."
+    )
+    http_client_subjects: tuple[str, ...] = field(
+        (),
+        split=_names,
+        description="Subjects of client certificates that can use the HTTP port, separated by semicolons:"
+        " CN=prometheus,O=Acme. This needs http_tls and tls_client_ca_file.",
+    )
+    http_tls: bool = field(False, description="Use TLS on the HTTP port, with the certificate in tls_cert_file.")
+    http_allow_anonymous: bool = field(
+        False,
+        description="Serve /metrics without a login, although other machines can connect. It contains the names of"
+        " topics and groups.",
+    )
+    console: Literal["off", "read", "write"] | None = field(
+        None,
+        description="The console on the HTTP port: pages for topics, messages and groups. `write` allows changes. If"
+        " unset, it is `read` if only this machine can connect and its Kafka clients need no login, and else `off`.",
+    )
+    app_http: str | None = field(
+        None,
+        then=_address,
+        description="HOST:PORT on which `app.run()` of the SDK serves its probes and metrics, for example 0.0.0.0:8080."
+        " If unset, it opens no port. Workers, and apps that start in another way, ignore it.",
+    )
+    rack: str | None = field(None, description="Rack or zone of this worker, reported to clients.")
+    cluster_id: str | None = field(
+        None, description="Cluster id, reported to clients. If unset, it is created once and stored in Redis."
+    )
+    frame_bytes_max: int = field(
+        104_857_600, ge=1024, description="Maximum size of a request (Kafka's socket.request.max.bytes)."
+    )
+    connections_max: int = field(10_000, ge=1, description="Maximum number of client connections per worker.")
+    recent_bytes_max: int | None = field(
+        None,
+        ge=0,
+        description="Memory of a worker for the newest records, so that consumers get them without a request to Redis."
+        " Records leave it after five minutes. By default 1/16 of the memory of the machine or container, at most"
+        " 1 GiB, which the workers of one command share. 0: none.",
+    )
+    idle_connection_ms: int = field(
+        600_000, ge=1_000, description="A connection without requests for this long is closed."
+    )
+    fetch_bytes_max: int = field(
+        57_671_680, ge=1024, description="Maximum size of a Fetch response (Kafka's fetch.max.bytes)."
+    )
+    drain_ms: int = field(10_000, ge=0, description="How long a stopping worker waits for unfinished requests.")
+
+    # --- logins ----------------------------------------------------------------------------------------------
+    sasl_secrets_without_tls: bool = field(
+        False,
+        description="Offer PLAIN and OAUTHBEARER also on listeners without TLS. Then the network can read passwords"
+        " and tokens. SCRAM sends neither.",
+    )
+    connections_max_reauth_ms: int = field(
+        0,
+        ge=0,
+        description="Clients must log in again after this time (connections.max.reauth.ms). 0: only if their token"
+        " expires.",
+    )
+
+    # --- logins with tokens (OAUTHBEARER) ----------------------------------------------------------------------
+    oauth_jwks_url: str | None = field(
+        None,
+        description="URL of the JSON Web Key Set that verifies tokens: https://, file:///, or http:// on this machine.",
+    )
+    oauth_tls_ca_file: Path | None = field(
+        None, description="File with the CA certificates for oauth_jwks_url. If unset: those of the system."
+    )
+    oauth_issuer: str | None = field(None, description="Required issuer (iss) of a token.")
+    oauth_audience: str | None = field(None, description="Required audience (aud) of a token.")
+    oauth_principal_claim: str = field(
+        "sub", pattern=".+", description="Claim of a token that has the name of the user, for example client_id."
+    )
+
+    # --- rights ----------------------------------------------------------------------------------------------
+    acls: bool | None = field(
+        None,
+        description="Check the rights of clients. If unset: if a listener requires a login or a client certificate.",
+    )
+    super_users: tuple[str, ...] = field(
+        (),
+        split=_names,
+        then=_principals,
+        description="Users that may do everything, separated by semicolons: alice;CN=operator,O=Acme.",
+    )
+    allow_everyone_if_no_acl_found: bool = field(
+        False,
+        description="Allow every user to use topics, groups and transactional ids without ACLs, and to delete them."
+        " Users, ACLs, quotas and other settings of the cluster always need an ACL.",
+    )
+    audit_allowed_requests: bool = field(
+        False, description="Write allowed requests to the audit log, too. It always contains denied ones."
+    )
+
+    # --- workers ---------------------------------------------------------------------------------------------
+    workers: int = field(
+        1,
+        ge=1,
+        le=256,
+        description="Workers that `redbroker worker` runs, each in its own process. The first one uses the ports of the"
+        " settings, and the others the next higher ones.",
+    )
+
+    # --- tiered storage --------------------------------------------------------------------------------------
+    tier_url: str | None = field(
+        None,
+        description="Bucket for the older records of topics with remote.storage.enable=true: s3://BUCKET/PREFIX, gs://,"
+        " az:// or file:///FOLDER, which all workers can reach. The credentials come from the environment, as for other"
+        " programs. Workers without this setting use the bucket of the others.",
+    )
+
+    # --- schemas -----------------------------------------------------------------------------------------------
+    schema_registry_url: str | None = field(
+        None,
+        repr=False,
+        then=_registry_url,
+        description="Confluent-compatible schema registry: http(s)://[USER:PASSWORD@]HOST:PORT, or several of its URLs"
+        " with commas between them. Apps need it for topics with a schema."
+        " With it, the console, `consume` and `dlq show` decode such records.",
+    )
+
+    # --- metrics -----------------------------------------------------------------------------------------------
+    metrics_kafka_names: bool = field(
+        True,
+        description="Export lag, offsets and missing copies also under the names of kafka_exporter and JMX exporter.",
+    )
+
+    # --- commands with a Kafka login -------------------------------------------------------------------------
+    bootstrap_server: str | None = field(
+        None,
+        repr=False,
+        description="Commands use this Kafka port instead of Redis: HOST:PORT, or several with commas. A login has TLS,"
+        " unless the address begins with sasl_plaintext://.",
+    )
+    kafka_username: str | None = field(None, description="User with whom commands log in at bootstrap_server.")
+    kafka_password_file: Path | None = field(
+        None, description="File with its password, or with the token. If unset, a command asks for it."
+    )
+    kafka_mechanism: str = field(
+        "SCRAM-SHA-512", then=_mechanism, description="SCRAM-SHA-512, SCRAM-SHA-256, PLAIN, or OAUTHBEARER for a token."
+    )
+    kafka_tls_ca_file: Path | None = field(
+        None, description="File with the CA certificates for bootstrap_server. If unset: those of this machine."
+    )
+    kafka_tls_cert_file: Path | None = field(None, description="File with the client certificate for bootstrap_server.")
+    kafka_tls_key_file: Path | None = field(
+        None, description="File with its private key. If unset, the key is in kafka_tls_cert_file."
+    )
+
+    # --- logging ---------------------------------------------------------------------------------------------
+    log_format: str = field("console", pattern="^(console|json)$", description="console or json.")
+    log_level: str = field("info", pattern="^(debug|info|warning|error)$", description="debug, info, warning or error.")
+
+    @classmethod
+    def load(cls, **flags: Any) -> Settings:
+        """Read the settings from flags (None: not set), environment variables and the file.
+
+        Raises `SettingsError` for the first wrong one.
+        """
+        for name in _variables():
+            if name.startswith(ENV_PREFIX) and setting_name(name) not in {*cls.model_fields, "config"}:
+                bare = name.removeprefix(ENV_PREFIX)
+                meant = did_you_mean(bare, map(str.upper, cls.model_fields), prefix=ENV_PREFIX)
+                raise SettingsError(f"{name} is not a setting{meant}")
+        return cls(**{name: value for name, value in flags.items() if value is not None})
+
+
+Settings.model_fields = fields_of(Settings)
+DEFAULTS = {name: each.default for name, each in Settings.model_fields.items()}
+
+
+def setting_name(text: str) -> str:
+    """Return the name of a setting: `port` for `REDBROKER_PORT` and `Port`, and the present one for an earlier one."""
+    name = _own_name(text)
+    return earlier_names.SETTINGS.get(name, name)
+
+
+def _own_name(text: str) -> str:
+    return text.lower().replace("-", "_").removeprefix(ENV_PREFIX.lower())
+
+
+def _by_setting(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values by the present names of the settings. If an earlier name is given, too, it has no effect."""
+    earlier_first = sorted(given, key=lambda name: _own_name(name) not in earlier_names.SETTINGS)
+    return {setting_name(name): given[name] for name in earlier_first}
+
+
+def _variables() -> dict[str, str]:
+    """Return the environment variables of the settings, those in upper case last, because they override the others.
+
+    If a program has read an `.env` file, the first name can begin with the byte order mark.
+    """
+    ours = {name.removeprefix("\ufeff"): value for name, value in sorted(os.environ.items(), reverse=True)}
+    return {
+        name: env_value(value)
+        for name, value in ours.items()
+        if name.upper().startswith(ENV_PREFIX) and not SERVICE_LINK.fullmatch(f"{name}={value}")
+    }
+
+
+def _can_be_empty(name: str) -> bool:
+    """Return False if an empty variable means that the setting is unset, as in `REDBROKER_HTTP_PORT=`.
+
+    An empty `storage_url` or `key_prefix` is an error: with the default, a worker would use other data.
+    """
+    if name in ("storage_url", "key_prefix"):
+        return True
+    try:
+        return Settings.model_fields[name].parse("") is not None
+    except ValueError:
+        return False
+
+
+def _stored() -> dict[str, Any]:
+    """Return the settings in the file."""
+    file = _by_setting(_variables()).get("config")
+    if not file:
+        return {}
+    import tomllib  # most workers have no file
+
+    try:
+        stored = tomllib.loads(as_utf8(Path(file).expanduser().read_bytes()).decode())
+    except FileNotFoundError:
+        raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, but there is no such file.") from None
+    except OSError as error:
+        raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, which cannot be read: {error.strerror}.") from None
+    except UnicodeDecodeError:
+        raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, which is not UTF-8; fix: save it as UTF-8.") from None
+    except tomllib.TOMLDecodeError as error:
+        fix = 'fix: write a line as storage_url = "redis://HOST:PORT", or port = 9092'
+        raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, which is not valid TOML: {error}; {fix}.") from None
+    for name, value in stored.items():
+        if isinstance(value, dict):
+            raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, which has a section; fix: remove the line [{name}].")
+    return _by_setting(stored)
+
+
+def _parse(name: str, value: object) -> object:
+    """Return the value of a setting in its type. Raises `SettingsError` if it is wrong."""
+    known = Settings.model_fields.get(name)
+    if known is None:
+        raise SettingsError(f"{name} is not a setting{did_you_mean(name, Settings.model_fields)}")
+    try:
+        return known.parse(value)
+    except ValueError as reason:
+        shown = f" = {value!r}" if known.repr else ""
+        raise SettingsError(f"{name}{shown} is wrong: {reason}.") from None

@@ -1,0 +1,90 @@
+"""Loads the PEM files of settings: certificates and private keys.
+
+Errors name the setting and the cause. Those of OpenSSL do not, and it would ask for the passphrase of a key.
+"""
+
+from __future__ import annotations
+
+import ssl
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from redbroker.base.text_files import as_utf8
+from redbroker.settings.config import SettingsError
+from redbroker.settings.secret_files import shown
+
+if TYPE_CHECKING:
+    from cryptography.x509 import Certificate
+
+__all__ = ["check_key", "client_context", "load_own", "read_certificates"]
+
+
+def client_context(setting: str, ca_file: Path | None) -> ssl.SSLContext:
+    """Return a context for connections to servers whose certificates these CA certificates have signed."""
+    try:
+        return ssl.create_default_context(cafile=ca_file)
+    except (OSError, ssl.SSLError) as error:
+        if ca_file is not None:
+            read_certificates(setting, ca_file)
+        raise SettingsError(f"{setting} cannot be used: {error}.") from None
+
+
+def load_own(context: ssl.SSLContext, prefix: str, cert_file: Path, key_file: Path | None) -> None:
+    """Load the certificate and the key of this process, from `PREFIXtls_cert_file` and `PREFIXtls_key_file`."""
+    cert, key = f"{prefix}tls_cert_file", f"{prefix}tls_key_file"
+    try:
+        context.load_cert_chain(cert_file, key_file, password="")
+    except (OSError, ssl.SSLError) as error:
+        own, *_ = read_certificates(cert, cert_file)
+        check_key(own, key_file or cert_file, key if key_file else cert)
+        raise SettingsError(f"{cert} or {key} cannot be used: {error}.") from None
+
+
+def read(setting: str, file: Path) -> bytes:
+    """Return the content of a file. Raises `SettingsError`."""
+    if "-----BEGIN" in str(file):
+        raise SettingsError(f"{setting} has the content of a file; fix: set it to its name.")
+    try:
+        content = file.read_bytes()
+    except OSError as error:
+        name = shown(setting, file) or "the file"
+        raise SettingsError(f"{setting}: {name} cannot be read: {error.strerror}.") from None
+    if not content.endswith(as_utf8(content)):
+        raise SettingsError(f"{setting}: {file} is UTF-16, which TLS cannot read; fix: save it as UTF-8.")
+    return content
+
+
+def read_certificates(setting: str, file: Path) -> list[Certificate]:
+    """Return the certificates of a PEM file, at least one. Raises `SettingsError`."""
+    from cryptography.x509 import load_pem_x509_certificates  # slow, and only needed with TLS
+
+    content = read(setting, file)
+    try:
+        return load_pem_x509_certificates(content)
+    except ValueError:
+        raise SettingsError(f"{setting}: {file} has no valid certificate in PEM format.") from None
+
+
+def check_key(certificate: Certificate, file: Path, setting: str) -> None:
+    """Raise `SettingsError` if the file does not contain the private key of the certificate."""
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    content = read(setting, file)
+    try:
+        key = load_pem_private_key(content, None)
+    except TypeError:
+        raise SettingsError(
+            f"{setting}: the private key in {file} is encrypted; fix: decrypt it with `openssl pkey`, and let only the"
+            " user of this process read the file."
+        ) from None
+    except (ValueError, UnsupportedAlgorithm):
+        raise SettingsError(
+            f"{setting}: {file} has no valid private key in PEM format; fix: name its file with"
+            f" {setting.replace('cert', 'key')}."
+        ) from None
+    if key.public_key() != certificate.public_key():
+        raise SettingsError(
+            f"{setting}: the private key in {file} does not belong to the certificate in"
+            f" {setting.replace('key', 'cert')}."
+        )

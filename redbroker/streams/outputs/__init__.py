@@ -1,0 +1,1 @@
+"""The records that a task sends: from its outbox to their partitions, exactly once."""

@@ -1,0 +1,1 @@
+"""The state of operators, in Redis and in the memory of its task."""

@@ -1,0 +1,134 @@
+"""The commits of a task: each one stores offsets, state and outputs together, and then the outputs are delivered.
+
+    store ──► StoredTask.commit ──► Delivery ──► the next commit deletes the delivered entries of the outbox
+
+There is only one commit at a time. While Redis stores it, the task processes the next records.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from redbroker.base.background import shielded, stop
+from redbroker.engine.streams.stored_task import Changes, StoredTask
+from redbroker.streams.outputs.delivery import Delivery
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.keys import TaskKeys
+    from redbroker.streams.outputs.outputs import Outputs
+    from redbroker.streams.stores.state import State
+    from redbroker.streams.stream_time import StreamTime
+
+__all__ = ["Commits", "Position"]
+
+
+class Position(NamedTuple):
+    """The next offset of a topic, and the leader epoch of the record before, which shows if a failover has lost it."""
+
+    offset: int
+    leader_epoch: int
+
+
+class Commits:
+    """Stores what a task has done, and delivers its outputs.
+
+    states      everything that a commit stores, by Redis key
+    positions   by topic: where the last commit ends
+    time_ms     the stream time of the newest commit
+    """
+
+    def __init__(self, engine: Engine, keys: TaskKeys, states: Mapping[bytes, State]) -> None:
+        self._keys, self._states = keys, states
+        self._stored = StoredTask(engine.storage, engine.durability, keys, engine.settings.storage_timeout_ms)
+        self._delivery = Delivery(engine)
+        self._running: asyncio.Task[None] | None = None
+        self.positions: Mapping[str, Position] = {}
+        self.time_ms = -1
+        self._entries = 0  # that were in the outbox
+        self._trimmed = 0  # how many of them are deleted
+        self._undelivered: deque[tuple[int, int, int]] = deque()
+        """For each commit whose outputs may not be delivered yet: its last entry, stream time, and number."""
+
+    async def take(self, owner: str, producer_id: int) -> Mapping[str, bytes]:
+        """Become the owner, and deliver what the one before has left. Returns the fields of the task, see keys.py."""
+        fields, outbox = await self._stored.take(owner, producer_id)
+        self._entries = len(outbox)
+        await self._delivery.begin(outbox)
+        return fields
+
+    @property
+    def number(self) -> int:
+        """The number of the last commit."""
+        return self._stored.number
+
+    @property
+    def undelivered(self) -> int:
+        """How many batches of outputs are not in their topics yet."""
+        return self._entries - self._delivery.delivered
+
+    @property
+    def can_trim(self) -> bool:
+        """Whether the outbox has entries that are delivered."""
+        return self._delivery.delivered > self._trimmed
+
+    async def store(
+        self, positions: Mapping[str, Position], orders: Mapping[str, str], time: StreamTime, outputs: Outputs,
+        sinks: Mapping[str, int],
+    ) -> int:  # fmt: skip
+        """Begin a commit with everything that was accepted, as soon as the one before has ended. Returns its size.
+
+        `orders`: see `SortedInput`. `sinks`: see `Pipeline`.
+        """
+        await self.until_stored()
+        await self._delivery.catch_up()
+        changes, delivered = Changes(), self._delivery.delivered
+        if delivered > self._trimmed:
+            changes.add("LTRIM", self._keys.outbox, [delivered - self._trimmed, -1])
+        for state in self._states.values():
+            state.save(changes)
+        self.time_ms = time.now_ms
+        fields: list[Any] = ["time", time.now_ms, "seen", time.seen_ms]
+        for topic, (offset, epoch) in positions.items():
+            fields += f"in {topic}", offset, f"epoch {topic}", epoch
+        for topic, order in orders.items():
+            fields += f"order {topic}", order
+        self._entries += len(outputs.entries)
+        self._undelivered.append((self._entries, time.now_ms, self.number + 1))
+        sent_ms = number = -1
+        while self._undelivered and self._undelivered[0][0] <= delivered:
+            _, sent_ms, number = self._undelivered.popleft()
+        if sent_ms >= 0 and sinks:
+            fields += "delivered", number
+            for topic, delay_ms in sinks.items():
+                fields += f"sent {topic}", sent_ms - delay_ms
+        changes.add("HSET", self._keys.task, fields, step=2)
+        self._running = asyncio.create_task(self._commit(changes, outputs.entries, delivered, positions))
+        return changes.nbytes
+
+    async def until_stored(self) -> None:
+        """Wait until Redis has the last commit. Raises what prevents it."""
+        if self._running is not None:
+            await shielded(self._running)
+
+    async def finish(self) -> None:
+        """Wait until the last commit is stored, and its outputs are delivered. Raises what prevents it."""
+        await self.until_stored()
+        await self._delivery.finish()
+
+    async def cancel(self) -> None:
+        """Stop everything. The next owner continues after the last commit."""
+        self._delivery.cancel()
+        await stop(self._running)
+
+    async def _commit(
+        self, changes: Changes, entries: list[bytes], delivered: int, positions: Mapping[str, Position]
+    ) -> None:
+        await self._stored.commit(changes)
+        self._trimmed, self.positions = delivered, positions
+        for state in self._states.values():
+            state.saved()
+        self._delivery.send(entries)

@@ -1,0 +1,87 @@
+"""Makes a batch for operators of the records that a task has read."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import repeat
+from typing import TYPE_CHECKING, Any
+
+from redbroker.streams.functions import call_each
+from redbroker.streams.records import Headers, Records
+from redbroker.streams.stream_time import without_time
+from redbroker.streams.timestamps import in_ms_since_1970
+from redbroker.streams.values.any_value import ANY, decode_value, without_ids
+from redbroker.streams.values.serdes import SchemaSerde
+from redbroker.wire.schema_ids import with_id
+
+if TYPE_CHECKING:
+    from redbroker.streams.stream_time import StreamTime
+    from redbroker.streams.tasks.inputs import Run
+
+__all__ = ["decoded", "load_schemas"]
+
+
+async def load_schemas(runs: Sequence[Run]) -> None:
+    """Wait for the schemas that `decoded` needs for these records."""
+    for each, records in runs:
+        for serde in (each.source.key, each.source.value):
+            if isinstance(serde, SchemaSerde):
+                await serde.schema.load(records)
+
+
+def decoded(runs: Sequence[Run], time: StreamTime, latest_ms: int) -> Records:
+    """The records of topics that are all internal, or all of the application. Raises if one of them is wrong.
+
+    latest_ms   the largest timestamp that a record may have
+    """
+    keys: list[Any] = []
+    values: list[Any] = []
+    times_ms: list[int] = []
+    headers: list[Headers] = []
+    for each, records in runs:
+        source = each.source
+        _, _, _, stored_ms, raw_keys, raw_values, some_headers, _ = zip(*records, strict=True)
+        if SchemaSerde in (type(source.key), type(source.value)) and any(some_headers):
+            raw_keys, raw_values = (
+                tuple(map(with_id, data, some_headers, repeat(part))) if type(serde) is SchemaSerde else data
+                for part, serde, data in (("key", source.key, raw_keys), ("value", source.value, raw_values))
+            )
+            some_headers = tuple(without_ids(each, source.key, source.value) for each in some_headers)
+        if source.value.decode is ANY.decode and any(some_headers):
+            some_values = list(map(decode_value, repeat(source.value), raw_values, some_headers))
+        else:
+            some_values = _decode("value", source.value.decode, raw_values)
+        times_ms += (
+            stored_ms if source.timestamp is None else in_ms_since_1970(call_each(source.timestamp, some_values))
+        )
+        keys += _decode("key", source.key.decode, raw_keys)
+        values += some_values
+        headers += some_headers
+    check_times(times_ms, latest_ms)
+    is_internal = runs[0][0].source.internal
+    now_ms = time.of_internal_records(times_ms, headers) if is_internal else time.of_records(times_ms)
+    return Records(keys, values, times_ms, without_time(headers), now_ms)
+
+
+def _decode(part: str, decode: Callable[[bytes | None], Any], data: Sequence[bytes | None]) -> list[Any]:
+    """Decode all keys or all values."""
+    try:
+        return call_each(decode, data)
+    except UnicodeDecodeError as error:
+        raise ValueError(
+            f"its {part} is not text: {error}. Fix: correct the record, or declare {part}=bytes for the topic"
+        ) from None
+
+
+def check_times(times_ms: Sequence[int], latest_ms: int) -> None:
+    """Raise ValueError if a record has no time, or a wrong one. It would make all later records late."""
+    if min(times_ms) < 0:
+        raise ValueError(
+            f"its timestamp is {min(times_ms)}. Fix: send records with a timestamp, or return it from the value:"
+            " stream(…, timestamp=…)"
+        )
+    if max(times_ms) > latest_ms:
+        raise ValueError(
+            f"its timestamp {max(times_ms)} is too far in the future, and would make all later records late. Fix:"
+            " correct the clock of the producer, or raise timestamp_after_max_ms"
+        )

@@ -1,0 +1,54 @@
+"""Deletes the records of internal topics that their tasks have processed, as Kafka Streams does every 30 s.
+
+So internal topics need memory only for the records that are on their way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.streams.tasks.task import Task
+
+__all__ = ["delete_before", "purge_regularly"]
+
+log = logging.getLogger(logger_name(__name__))
+
+PURGE_S = 30.0
+"""Kafka's default of `repartition.purge.interval.ms`."""
+
+
+async def purge_regularly(engine: Engine, tasks: Mapping[Any, Task]) -> None:
+    """Delete processed records until cancelled.
+
+    A failover can lose the newest commits. Therefore a record stays for one interval after the commit that contains it.
+    """
+    before: Mapping[TopicPartition, int] = {}
+    while True:
+        await asyncio.sleep(PURGE_S)
+        now = {
+            TopicPartition(source.topic, task.partition): task.commits.positions[source.topic].offset
+            for task in tasks.values() for source in task.subtopology.sources
+            if source.internal and source.topic in task.commits.positions
+        }  # fmt: skip
+        await delete_before(engine, {partition: offset for partition, offset in before.items() if partition in now})
+        before = now
+
+
+async def delete_before(engine: Engine, before: Mapping[TopicPartition, int]) -> None:
+    """Delete the records before these offsets. The next round repeats what fails."""
+    wanted = [
+        (topic, partition.partition, offset)
+        for partition, offset in before.items() if (topic := engine.topics.get(partition.topic)) is not None
+    ]  # fmt: skip
+    for (topic, number, _), result in zip(wanted, await engine.log.trim(wanted), strict=True):
+        if isinstance(result, KafkaError):
+            log.debug("%s:%d could not be purged: %s", topic.name, number, result)

@@ -1,0 +1,51 @@
+"""Measures the stores of the tasks in this process, now and then: it is for metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import KafkaError
+from redbroker.engine.streams.stored_state import StoreSize, store_size
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.streams.tasks.task import Task
+
+__all__ = ["Sizes"]
+
+log = logging.getLogger(logger_name(__name__))
+
+MEASURE_S = 30.0
+FIRST_S = 1.0
+
+
+class Sizes:
+    """The size of each store, over all tasks of this process. `by_store` is empty until they are measured."""
+
+    def __init__(self, engine: Engine, tasks: Mapping[Any, Task]) -> None:
+        self._engine, self._tasks = engine, tasks
+        self.by_store: dict[str, StoreSize] = {}
+
+    async def measure_regularly(self) -> None:
+        """Measure until cancelled."""
+        pause_s = FIRST_S
+        while True:
+            await asyncio.sleep(pause_s)
+            pause_s = MEASURE_S
+            try:
+                await self.measure()
+            except KafkaError as error:  # some managed services forbid MEMORY USAGE
+                log.debug("The stores could not be measured: %s", error)
+
+    async def measure(self) -> None:
+        """Measure all stores once."""
+        found: dict[str, StoreSize] = {}
+        for task in list(self._tasks.values()):
+            for name in dict.fromkeys(name for node in task.subtopology.nodes for name in node.stores):
+                size, before = await store_size(self._engine.storage, task.keys, name), found.get(name, StoreSize(0, 0))
+                found[name] = StoreSize(size.entries + before.entries, size.nbytes + before.nbytes)
+        self.by_store = found

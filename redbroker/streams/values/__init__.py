@@ -1,0 +1,1 @@
+"""Keys and values inside a topology: in stores and in internal topics."""

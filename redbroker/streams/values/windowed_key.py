@@ -1,0 +1,69 @@
+"""The keys of windowed results.
+
+In a topic they are text, `u42@1700000000000/1700000060000`: key, start and end. So every client can read them. Their
+partition depends only on the key, as in Kafka Streams: all windows of a key are in one partition.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Generic, NamedTuple, Self, TypeVar
+
+from redbroker.streams.values.serdes import Serde
+
+__all__ = ["TYPE_MARK", "WindowedKey", "WindowedSerde", "key_of", "windowed", "without_type"]
+
+K = TypeVar("K")
+TYPE_MARK = b"\xffis "
+"""Begins keys that are not text, within an application: see own_types.py."""
+
+
+class WindowedKey(NamedTuple, Generic[K]):
+    """A key and its window, in ms since 1970.
+
+    The end of a tumbling or hopping window is exclusive. The end of a sliding window or a session is inclusive: it can
+    be the time of a record.
+    """
+
+    key: K
+    start_ms: int
+    end_ms: int
+
+    def __str__(self) -> str:
+        return f"{self.key}@{self.start_ms}/{self.end_ms}"
+
+
+class WindowedSerde(Serde):
+    """Encodes a `WindowedKey`. Sinks use only its key to choose the partition."""
+
+    def for_others(self) -> Self:
+        return type(self)(lambda window: without_type(self.encode(window)), self.decode)
+
+
+def windowed(key: Serde) -> WindowedSerde:
+    """The serde of windowed keys, for the serde of their keys."""
+
+    def encode(value: Any) -> bytes | None:
+        if value is None:
+            return None
+        if not isinstance(value, tuple):
+            raise TypeError(f"a key is a WindowedKey(key, start_ms, end_ms), not {type(value).__name__}")
+        return b"%b@%d/%d" % (key.encode(value[0]) or b"", value[1], value[2])
+
+    def decode(data: bytes | None) -> Any:
+        if data is None:
+            return None
+        encoded, _, times = data.rpartition(b"@")
+        start, _, end = times.partition(b"/")
+        return WindowedKey(key.decode(encoded), int(start), int(end))
+
+    return WindowedSerde(encode, decode)
+
+
+def without_type(key: bytes | None) -> bytes | None:
+    """An encoded key as a topic has it whose keys have this type."""
+    return key if key is None or not key.startswith(TYPE_MARK) else key.partition(b":")[2]
+
+
+def key_of(encoded: bytes | None) -> bytes | None:
+    """The key in an encoded `WindowedKey`."""
+    return None if encoded is None else encoded[: encoded.rindex(b"@")]

@@ -1,0 +1,119 @@
+"""Exceptions on their way from a child to the app."""
+
+from __future__ import annotations
+
+import json
+import sys
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pydantic
+import pytest
+
+from redbroker import TryAgain
+from redbroker.app.error_text import cause_of, line_of, traceback_of
+from tests.support.children import children
+
+
+class Declined(Exception):
+    """Pickle calls it with one argument."""
+
+    def __init__(self, card: str, code: int) -> None:
+        super().__init__(f"{card} declined with {code}")
+
+
+class Prefixed(OSError):
+    """Pickle repeats its prefix."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(f"disk: {text}")
+
+
+@dataclass(frozen=True)
+class Frozen(Exception):
+    lock: Any
+
+
+class NoText(Exception):
+    def __str__(self) -> str:
+        raise ZeroDivisionError
+
+
+def local_class() -> type[Exception]:
+    class Local(LookupError):
+        pass
+
+    return Local
+
+
+async def raised_by(function: Callable[[Any], Any]) -> Exception:
+    async with children(function) as c:
+        try:
+            await c.run(function)
+        except Exception as error:
+            return error
+    raise AssertionError
+
+
+async def test_class_and_text_arrive_also_if_pickle_loses_them() -> None:
+    with pytest.raises(pydantic.ValidationError) as invalid:
+        pydantic.TypeAdapter(int).validate_python("x")
+    errors = [
+        KeyError("a"), FileNotFoundError(2, "No such file", "a.png"), json.JSONDecodeError("bad", "{", 1),
+        Declined("visa", 51), Prefixed("full"), Frozen(threading.Lock()), NoText(), ValueError(threading.Lock()),
+        local_class()("first"), local_class()("second"), TryAgain("30s"), TimeoutError("own"), invalid.value,
+        ExceptionGroup("two", [KeyError(1), Declined("visa", 51)]), ExceptionGroup("one", [KeyError(1)]),
+    ]  # fmt: skip
+
+    def fail(_: Any, number: int) -> None:
+        raise errors[number]
+
+    async with children(fail) as c:
+        for number, expected in enumerate(errors):
+            with pytest.raises(type(expected)) as raised:
+                await c.run(fail, number)
+            assert cause_of(raised.value) == cause_of(expected)
+            assert getattr(raised.value, "delay_ms", None) == getattr(expected, "delay_ms", None)
+            inner = [[cause_of(each) for each in getattr(one, "exceptions", ())] for one in (raised.value, expected)]
+            assert inner[0] == inner[1]
+
+
+async def test_a_class_that_only_the_child_has_imported_keeps_its_name_and_bases(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "late_library.py").write_text("class Late(ConnectionError): pass")
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def fail(_: Any) -> None:
+        raise __import__("late_library").Late("reset")
+
+    error = await raised_by(fail)
+    assert isinstance(error, ConnectionError)
+    assert cause_of(error) == "Late: reset"
+    assert "late_library" not in sys.modules
+
+
+async def test_the_traceback_has_the_lines_of_the_child_and_its_causes() -> None:
+    def charge() -> None:
+        raise Declined("visa", 51)
+
+    def bill(_: Any) -> None:
+        try:
+            charge()
+        except Declined as error:
+            error.add_note("a note")
+            raise ValueError("not paid") from error
+
+    error = await raised_by(bill)
+    assert line_of(error) == f" (test_failures.py:{bill.__code__.co_firstlineno + 5} in bill)"
+    text = traceback_of(error, 10_000)
+    assert 'in charge\n    raise Declined("visa", 51)\n' in text
+    assert "Declined: visa declined with 51\na note\n\nThe above exception was the direct cause" in text
+    assert text.endswith('raise ValueError("not paid") from error\nValueError: not paid\n')
+
+
+async def test_sys_exit_is_a_failure_as_in_a_thread() -> None:
+    assert cause_of(await raised_by(lambda _: sys.exit(2))) == "RuntimeError: The handler raised SystemExit(2)."

@@ -1,0 +1,168 @@
+"""Commits of a subscription, and the count of deliveries to members that died."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from redbroker.app.app import RedBroker
+from redbroker.app.calls.context import Context
+from redbroker.app.handlers.commits import SubscriptionCommits, deliveries_of, metadata_of
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
+from redbroker.client.connection import Connection
+from redbroker.client.consumer.consumer import Consumer
+from redbroker.client.types import OffsetAndMetadata
+from redbroker.engine.groups.offsets import Commit
+from redbroker.machines.consumer_group import ConsumerHeartbeat
+from redbroker.machines.reconciliation import LEAVE
+from tests.support.servers import Server
+from tests.support.waiting import until
+from tests.support.warm_python import WARM
+
+ROOT = Path(__file__).parents[3]
+WORK = TopicPartition("work", 0)
+
+
+@given(st.integers(0, 10**12), st.dictionaries(st.integers(0, 1_000), st.integers(1, 9)), st.booleans())
+def test_metadata_contains_up_to_250_deliveries(offset: int, distances: dict[int, int], closing: bool) -> None:
+    deliveries = {offset + distance: times for distance, times in distances.items()}
+    text = metadata_of(offset, deliveries, closing=closing)
+    assert len(text) < 4_096
+    assert deliveries_of(OffsetAndMetadata(offset, text)) == (not closing, dict(sorted(deliveries.items())[:250]))
+
+
+@given(st.text() | st.just("open sesame") | st.just("1:2:3"))
+def test_metadata_of_other_clients_is_ignored(text: str) -> None:
+    ours = re.fullmatch(r"open|(open )?[0-9]+:[0-9]+( [0-9]+:[0-9]+)*", text)
+    assert ours or deliveries_of(OffsetAndMetadata(5, text)) == (False, {})
+
+
+async def test_a_record_that_makes_every_member_lose_its_partition_becomes_a_dead_letter(
+    connection: Connection,
+) -> None:
+    """The test removes the member from the group while it handles the record, as if its event loop were blocked."""
+    app, seen = RedBroker(connection), []
+
+    @app.topic("work", key=str, value=str, partitions=1).subscribe(
+        group="g", parallel_by_key=4, dlq="dead", delivery_limit=2
+    )
+    async def handle(text: str) -> None:
+        seen.append(text)
+        if text == "poison":
+            await asyncio.sleep(3600)
+
+    async with app:
+        for text in ("first", "poison", "beside", "behind"):
+            await app.send("work", text, key=text)
+        for delivery in (1, 2, 3):
+            await until(lambda delivery=delivery: seen.count("poison") == delivery)
+            group = await connection.engine.groups.get("g")
+            assert group is not None
+            [member] = group.members
+            await connection.engine.groups.consumer_heartbeat("g", ConsumerHeartbeat(member, LEAVE))
+        await until(lambda: app.running[0].counts.dead == 1)
+        await app.send("work", "last")
+        await until(lambda: seen[-1] == "last")
+    assert seen.count("poison") == 3, "the first delivery is not counted"
+    assert seen.count("beside") == seen.count("behind") == 3, (
+        "other records do not run at the same time as a counted one"
+    )
+    async with Consumer("dead", storage=connection, auto_offset_reset="earliest") as consumer:
+        dead = await anext(consumer)
+    assert dead.value == b"poison"
+    assert b"2 members in a row began this record" in (dict(dead.headers)["redbroker-cause"] or b"")
+    found = (await connection.engine.offsets.fetch("g", [WORK]))[WORK]
+    assert (found.offset, found.metadata) == (5, "")
+
+
+async def test_a_delivery_is_not_counted_after_a_commit_whose_reply_was_lost(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await connection.engine.topics.create("work", 1)
+    store = connection.engine.offsets.commit
+
+    async def lose_the_reply(*arguments: Any, **fields: Any) -> None:
+        await store(*arguments, **fields)
+        raise KafkaError(ErrorCode.UNKNOWN_SERVER_ERROR, "lost")
+
+    async with Consumer(storage=connection, group_id="g", enable_auto_commit=False) as consumer:
+        consumer.assign([WORK])
+        commits = SubscriptionCommits(consumer, dict, asyncio.Lock(), counting=True)
+        await commits.start(WORK, 0)
+        await commits.commit({WORK: 1})
+        with monkeypatch.context() as patch:
+            patch.setattr(connection.engine.offsets, "commit", lose_the_reply)
+            commits.partitions[WORK].deliveries[3] = 1
+            with pytest.raises(KafkaError, match="lost"):
+                await commits.commit({WORK: 1})
+        del commits.partitions[WORK].deliveries[3]
+        await commits.commit({WORK: 1})
+        assert await consumer.committed() == {WORK: OffsetAndMetadata(1, "open")}
+
+
+async def test_a_finished_record_is_not_counted_if_the_next_one_kills_the_member(connection: Connection) -> None:
+    """Both records were in progress when a member died."""
+    partitions = [TopicPartition("work", number) for number in range(2)]
+    await connection.engine.topics.create("work", 2)
+    await connection.engine.offsets.commit(
+        "g", [Commit(*partition, 0, metadata="open 0:1") for partition in partitions]
+    )
+    app, seen = RedBroker(connection), []
+
+    @app.topic("work", value=str).subscribe(group="g", dlq="dead")
+    async def handle(text: str, ctx: Context) -> None:
+        found = await connection.engine.offsets.fetch("g", partitions)
+        seen.append({partition.partition: found[partition].metadata for partition in partitions})
+        seen[-1]["now"] = ctx.record.partition
+
+    async with app:
+        for partition in partitions:
+            await app.send_bytes("work", b"x", partition=partition.partition)
+        await until(lambda: len(seen) == 2)
+    assert seen[1][seen[0]["now"]] == "open"
+    assert seen[1][seen[1]["now"]] == "open 0:2"
+
+
+DIES = """
+import os, sys
+from redbroker import RedBroker
+
+app = RedBroker(
+    sys.argv[1], group_consumer_session_timeout_ms=1_000, group_consumer_heartbeat_interval_ms=200, group_tend_ms=100
+)
+
+@app.topic("work", value=str, partitions=1).subscribe(group="g", dlq="dead", delivery_limit=1)
+async def handle(text: str) -> None:
+    if text == "kills":
+        os._exit(9)
+    print(text, flush=True)
+    os._exit(0)
+
+app.run()
+"""
+
+
+@pytest.mark.system
+async def test_a_record_that_kills_its_process_becomes_a_dead_letter(valkey: Server) -> None:
+    async with RedBroker(valkey.url) as app:
+        await app.connection.engine.topics.create("work", 1)
+        for text in ("kills", "next"):
+            await app.send("work", text)
+    codes = []
+    while not codes or (codes[-1] and len(codes) < 5):
+        ended = await asyncio.to_thread(
+            subprocess.run, [*WARM, "-c", DIES, valkey.url], cwd=ROOT, env={**os.environ}, timeout=60,
+            capture_output=True, text=True,
+        )  # fmt: skip
+        codes.append(ended.returncode)
+    assert codes == [9, 9, 0], ended.stderr
+    assert ended.stdout == "next\n"

@@ -1,0 +1,55 @@
+"""The warning about records in the retry topics of a group without members."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from redbroker.app.app import RedBroker
+from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
+from redbroker.app.retries import Retry
+from redbroker.client.connection import Connection
+from redbroker.engine.groups.offsets import Commit
+from tests.support.waiting import until
+
+
+async def test_a_renamed_group_warns_about_records_in_its_old_retry_topics(
+    connection: Connection, caplog: pytest.LogCaptureFixture
+) -> None:
+    def service(group: str) -> RedBroker:
+        app = RedBroker(connection)
+
+        @app.topic("work", value=str, partitions=1).subscribe(group=group, retry=Retry(attempts=3, backoff_s=60))
+        async def fails(text: str) -> None:
+            raise ValueError("not now")
+
+        return app
+
+    async with service("old/name") as app:
+        await app.send("work", "x")
+        await until(lambda: app.running[0].counts.retried == 1 and app.running[0].postponed)
+    for group, warned in (("old/name", False), ("new", True)):
+        caplog.clear()
+        async with service(group):
+            warning = "Group 'old/name' has no members, and 1 records of work wait for a retry in it."
+            assert (warning in caplog.text) is warned
+
+
+async def test_a_retry_topic_is_deleted_during_the_check(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = connection.engine
+    list_groups = engine.groups.list
+    for name in ("work", "work.old.retry-1"):
+        await engine.topics.create(name, 1)
+    await engine.offsets.commit("old", [Commit("work", 0, 0)])
+
+    async def deletes(**words: Any) -> Any:
+        await engine.topics.delete("work.old.retry-1")
+        found = await list_groups(**words)
+        assert [each.name for each in found] == ["old"]
+        return found
+
+    monkeypatch.setattr(engine.groups, "list", deletes)
+    await warn_of_orphaned_retries(engine, [("work", "new")])

@@ -1,0 +1,370 @@
+"""A subscription during rebalances, restarts and failures: only finished records are committed."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from typing import Any
+
+import pytest
+
+from redbroker.app.app import RedBroker
+from redbroker.app.calls.context import Context
+from redbroker.app.handlers.runner import IN_FLIGHT
+from redbroker.app.retries import Retry, headers_after
+from redbroker.base.types import TopicPartition
+from redbroker.client.connection import Connection
+from redbroker.client.consumer.consumer import Consumer
+from redbroker.client.types import ConsumerRecord
+from redbroker.wire.records import read_header
+from tests.support.reading import FIRST, append, committed
+from tests.support.servers import Server
+from tests.support.transactions import begun
+from tests.support.waiting import until
+from tests.support.warm_python import WARM
+
+
+async def test_a_handler_is_cancelled_after_drain_s_and_its_record_handled_again(connection: Connection) -> None:
+    seen: list[tuple[str, str]] = []
+
+    def service(name: str, *, hangs: bool) -> RedBroker:
+        app = RedBroker(connection)
+
+        @app.topic("work", key=str, value=str, partitions=1).subscribe(group="g", parallel_by_key=4, drain_s=0.1)
+        async def handle(text: str) -> None:
+            seen.append((name, text))
+            if hangs and text == "b":
+                await asyncio.sleep(3600)
+
+        return app
+
+    async with service("first", hangs=True) as app:
+        for text in "abc":
+            await app.topics["work"].send(text, key=text)
+        await until(lambda: len(seen) == 3)
+    assert await committed(connection, "g") == {TopicPartition("work", 0): 1}
+    async with service("second", hangs=False):
+        await until(lambda: len(seen) == 5)
+    assert [text for name, text in seen if name == "second"] == ["b", "c"]
+    assert await committed(connection, "g") == {TopicPartition("work", 0): 3}
+
+
+TAKES_OVER = """
+import os, signal, sys
+from redbroker import RedBroker
+
+app = RedBroker(sys.argv[1], group_consumer_session_timeout_ms=500, group_consumer_heartbeat_interval_ms=100)
+
+@app.topic("work", value=int, partitions=1).subscribe(group="g")
+async def handle(number: int) -> None:
+    if number == 19:
+        os.kill(os.getpid(), signal.SIGTERM)
+
+app.run()
+"""
+
+
+@pytest.mark.parametrize(("parallel", "fails"), [(1, False), (4, True)])
+async def test_a_blocked_process_handles_no_records_of_its_lost_partition(
+    valkey: Server, parallel: int, fails: bool
+) -> None:
+    """When its event loop continues, its session has expired and another member has handled its records."""
+    app = RedBroker(valkey.url, group_consumer_session_timeout_ms=500, group_consumer_heartbeat_interval_ms=100)
+    seen: list[int] = []
+
+    @app.topic("work", value=int, partitions=1).subscribe(
+        group="g", parallel_by_key=parallel, retry=Retry(attempts=2, backoff_s=0), to="results"
+    )
+    async def handle(number: int) -> int:
+        seen.append(number)
+        if number == parallel - 1:
+            subprocess.run([*WARM, "-c", TAKES_OVER, valkey.url], check=True, timeout=60)  # noqa: ASYNC221
+            if fails:
+                raise ValueError(number)
+        return number
+
+    async with RedBroker(valkey.url) as sender:
+        topic = await sender.connection.engine.topics.create("work", 1)
+        await sender.connection.engine.topics.create("results", 1)
+        await append(sender.connection, topic, *(b"%d" % number for number in range(20)))
+        async with app:
+            await until(lambda: len(seen) >= parallel, 60)
+            await sender.send("work", 99)
+            await until(lambda: 99 in seen)
+    assert seen == [*range(parallel), 99], "no other records, and no retry"
+    async with Consumer("results", storage=valkey.url, auto_offset_reset="earliest") as results:
+        sent = [record.value for record in await results.getmany()]
+    assert sent[-1] == b"99"
+    assert b"%d" % (parallel - 1) not in sent
+
+
+@pytest.mark.virtual_time
+async def test_a_restart_keeps_waiting_retries(connection: Connection) -> None:
+    attempts: list[int] = []
+
+    def service() -> RedBroker:
+        app = RedBroker(connection)
+
+        @app.topic("work", value=str, partitions=1).subscribe(group="g", retry=Retry(attempts=2, backoff_s=1))
+        async def handle(text: str, ctx: Context) -> None:
+            attempts.append(ctx.attempt)
+            if ctx.attempt == 1:
+                raise ValueError("once")
+
+        return app
+
+    async with service() as app:
+        await app.topics["work"].send("x")
+        await until(lambda: attempts == [1] and bool(app.running[0].postponed))
+    async with service():
+        await until(lambda: len(attempts) == 2)
+    assert attempts == [1, 2]
+    assert await committed(connection, "g") == {TopicPartition("work", 0): 1, TopicPartition("work.g.retry-1", 0): 1}
+
+
+@pytest.mark.parametrize(
+    "options", [{"retry": Retry(attempts=2, backoff_s=0), "dlq": "other"}, {}], ids=["fewer", "none"]
+)
+@pytest.mark.virtual_time
+async def test_waiting_retries_are_handled_after_retry_settings_change(valkey: Server, options: dict[str, Any]) -> None:
+    seen: list[int] = []
+
+    def service(**options: Any) -> RedBroker:
+        app = RedBroker(valkey.url)
+        work = app.topic("work", value=str, partitions=1)
+
+        @work.subscribe(group="eu.g", auto_offset_reset="latest", **options)
+        async def handle(text: str, ctx: Context) -> None:
+            seen.append(ctx.attempt)
+            if options.get("dlq") == "dead":
+                raise ValueError("not now")
+
+        return app
+
+    async with service(retry=Retry(attempts=5, backoff="fixed", backoff_s=0.3), dlq="dead") as app:
+        await until(lambda: app.health()["subscriptions"][0]["partitions"] == 5)
+        await app.running[0].consumer.position(TopicPartition("work", 0))
+        await app.topics["work"].send("x")
+        await until(lambda: seen == [1, 2, 3] and app.running[0].postponed)
+    async with service(**options):
+        await until(lambda: seen == [1, 2, 3, 4])
+
+
+async def test_a_record_of_another_group_in_a_retry_topic_is_ignored(valkey: Server) -> None:
+    """Earlier versions used one retry topic for `orders` with `eu.billing` and for `orders.eu` with `billing`."""
+    app, seen = RedBroker(valkey.url), []
+    record = ConsumerRecord("orders", 0, 0, 0, None, b"")
+    orders = app.topic("orders", value=str, partitions=1)
+    orders.subscribe(group="eu.billing", retry=Retry(attempts=2))(seen.append)
+    async with app:
+        await app.connection.engine.topics.create("orders.eu.billing.retry-1", 1)
+        for group, due_ms in (("billing", 9_999_999_999_999), ("eu.billing", 0)):
+            headers = headers_after(record, ValueError(), group, due_ms)
+            await app.send_bytes("orders.eu.billing.retry-1", group.encode(), headers=headers)
+        await until(lambda: seen == ["eu.billing"])
+
+
+async def test_a_batch_that_cannot_be_decoded_becomes_one_dead_letter(connection: Connection) -> None:
+    app, seen = RedBroker(connection), []
+    work = app.topic("work", value=bytes, partitions=1)
+    work.subscribe(group="g", dlq="dead", batch_bytes_max=10_000)(seen.append)
+    async with app:
+        topic = app.connection.engine.topics.all()["work"]
+        await append(app.connection, topic, b"first")
+        await append(app.connection, topic, bytes(50_000), b"2", codec="gzip")
+        await append(app.connection, topic, b"last")
+        await until(lambda: seen == [b"first", b"last"] and app.running[0].counts.dead == 1)
+    async with Consumer("dead", storage=connection, auto_offset_reset="earliest") as consumer:
+        dead = await anext(consumer)
+    assert read_header(dead.value).count == 2
+    assert (dict(dead.headers)["redbroker-origin"] or b"").startswith(b"work/0/1/")
+    assert await committed(connection, "g") == {TopicPartition("work", 0): 4}
+
+
+async def test_a_record_much_larger_than_its_compressed_batch_can_be_retried(valkey: Server) -> None:
+    app = RedBroker(valkey.url, compression_type="none")
+
+    @app.topic("work", value=bytes, partitions=1).subscribe(group="g", retry=Retry(attempts=2, backoff_s=0), dlq="dead")
+    async def handle(value: bytes) -> None:
+        raise ValueError("always")
+
+    async with app:
+        topic = app.connection.engine.topics.all()["work"]
+        await append(app.connection, topic, bytes(3_000_000), codec="gzip")
+        await until(lambda: app.failure is not None or app.running[0].counts.dead == 1)
+        assert app.failure is None
+
+
+async def test_a_record_that_fails_while_redis_is_unreachable_is_retried_later(valkey: Server) -> None:
+    app = RedBroker(valkey.url, delivery_timeout_ms=200)
+
+    @app.topic("work", value=str, partitions=1).subscribe(group="g", retry=Retry(attempts=2, backoff_s=0))
+    async def handle(text: str, ctx: Context) -> None:
+        if ctx.attempt == 1:
+            valkey.stop()
+            raise ValueError("no answer")
+
+    async with app:
+        try:
+            await app.send("work", "tea")
+            await until(lambda: app.failure is not None or app.running[0].executor.oldest_s > 0.8)
+        finally:
+            valkey.cont()
+        await until(lambda: app.failure is not None or app.running[0].counts.handled > 0)  # or 3: late ones count, too
+        assert app.failure is None
+
+
+async def test_no_exception_of_a_handler_stops_the_group(
+    connection: Connection, caplog: pytest.LogCaptureFixture
+) -> None:
+    app, seen = RedBroker(connection), []
+    ends = {
+        "cancelled": asyncio.CancelledError(),
+        "exit": SystemExit(1),
+        "group": BaseExceptionGroup("g", [SystemExit()]),
+    }
+
+    @app.topic("work", value=str, partitions=1).subscribe(group="g", retry=Retry(attempts=2, backoff_s=0), dlq="dead")
+    async def handle(text: str, ctx: Context) -> None:
+        seen.append((text, ctx.attempt))
+        if text in ends:
+            raise ends[text]
+
+    with caplog.at_level("INFO", "redbroker.client"):
+        async with app:
+            for text in (*ends, "last"):
+                await app.send("work", text)
+            await until(lambda: app.running[0].counts.dead == len(ends) and ("last", 1) in seen)
+    assert sorted(seen) == sorted([("last", 1), *((text, attempt) for text in ends for attempt in (1, 2))])
+    assert (await committed(connection, "g"))[TopicPartition("work", 0)] == len(ends) + 1
+    messages = [record.getMessage() for record in caplog.records]
+    for line in (
+        "Group 'g': joined as member", "Group 'g': partitions assigned: work 0, work.g.retry-1 0.",
+        "work:0:1: attempt 1 of 2 failed, the next one is in 0.0 s: RuntimeError: The handler raised SystemExit(1). (",
+        "work:0:1 is now a dead letter (redbroker dlq show dead 0:1): RuntimeError: The handler raised SystemExit(1).",
+    ):  # fmt: skip
+        assert len([each for each in messages if each.startswith(line)]) == 1, line
+    assert "Traceback" in caplog.text
+
+
+@pytest.mark.virtual_time
+async def test_a_slow_record_does_not_delay_other_partitions(valkey: Server) -> None:
+    app, seen, gate = RedBroker(valkey.url), set[int](), asyncio.Event()
+
+    @app.topic("work", value=str, partitions=4).subscribe(group="g")
+    async def handle(text: str, ctx: Context) -> None:
+        seen.add(ctx.record.partition)
+        await gate.wait()
+
+    async with RedBroker(valkey.url) as sender:
+        await sender.connection.engine.topics.create("work", 4)
+        await asyncio.gather(*(sender.send_bytes("work", b"x", partition=each % 4) for each in range(8_000)))
+    async with app:
+        await until(lambda: len(seen) == 4)
+        gate.set()
+        await until(lambda: app.running[0].counts.handled == 8_000)
+
+
+async def test_records_in_flight_are_limited(connection: Connection) -> None:
+    app, most, count = RedBroker(connection), 0, 0
+
+    @app.topic("work", key=str, value=str, partitions=2).subscribe(group="g", parallel_by_key=8)
+    async def handle(text: str) -> None:
+        nonlocal most, count
+        most = max(most, app.running[0].executor.in_flight)
+        await asyncio.sleep(0)
+        count += 1
+
+    async with app:
+        topic = app.topics["work"]
+        for start in range(0, 3_000, 500):
+            numbers = range(start, start + 500)
+            await asyncio.gather(*(topic.send(str(number), key=str(number % 50)) for number in numbers))
+        await until(lambda: count == 3_000)
+    assert most <= 2 * (IN_FLIGHT + 500)
+    assert sum((await committed(connection, "g")).values()) == 3_000
+
+
+async def test_a_handler_that_hangs_makes_the_app_unhealthy(valkey: Server) -> None:
+    app, seen, free = RedBroker(valkey.url), [], asyncio.Event()
+
+    @app.topic("work", key=str, value=int, partitions=1).subscribe(group="g", parallel_by_key=4, stuck_after_s=0.3)
+    async def handle(number: int) -> None:
+        if number == 0:
+            await free.wait()
+        seen.append(number)
+
+    async with app:
+        await app.send("work", 0, key="hangs")
+        await until(lambda: app.running[0].executor.in_flight == 1)
+        assert app.health()["healthy"]
+
+        async def send_until_unhealthy() -> None:
+            number = 0
+            while app.health()["healthy"]:
+                number += 1
+                await app.send("work", number, key="works")
+            await until(lambda: len(seen) == number)
+
+        await asyncio.wait_for(send_until_unhealthy(), 10)
+        [health] = app.health()["subscriptions"]
+        assert (health["state"], health["in_flight"]) == ("stuck", 1)
+        assert health["oldest_s"] > 0.3
+        free.set()
+        await until(lambda: 0 in seen)
+        await until(lambda: app.health()["healthy"])
+
+
+@pytest.mark.system
+async def test_a_redis_restart_loses_and_reorders_no_records() -> None:
+    with Server("--appendonly", "yes", "--appendfsync", "always") as server:
+        app, seen = RedBroker(server.url), []
+
+        @app.topic("work", key=str, value=int, partitions=2).subscribe(group="g", parallel_by_key=4)
+        async def handle(number: int) -> None:
+            seen.append(number)
+
+        async def send() -> None:
+            for number in range(600):
+                await app.topics["work"].send(number, key=str(number % 5))
+
+        async with app:
+            sending = asyncio.create_task(send())
+            await until(lambda: len(seen) > 50)
+            server.kill()
+            server.restart()
+            await asyncio.wait_for(sending, 60)
+            await until(lambda: len(set(seen)) == 600, 60)
+            assert app.failure is None
+        for key in range(5):
+            first = list(dict.fromkeys(number for number in seen if number % 5 == key))
+            assert first == sorted(first)
+
+
+async def test_lag_reaches_zero_behind_a_transaction(connection: Connection) -> None:
+    app, seen = RedBroker(connection), list[str]()
+    app.topic("orders", value=str, partitions=1).subscribe(group="g")(seen.append)
+    async with app:
+        writer, topic = await begun(connection), app.engine.topics.all()["orders"]
+        for text, commit in ((b"a", True), (b"wrong", False)):
+            await writer.write(topic, 0, text)
+            await writer.end(commit=commit)
+        await until(lambda: seen == ["a"] and app.running[0].commits.partitions[FIRST].offset == 4)
+    assert await committed(connection, "g") == {FIRST: 4}  # two records and two markers
+
+
+async def test_a_running_handler_keeps_the_markers_behind_its_record_uncommitted(connection: Connection) -> None:
+    app, free = RedBroker(connection), asyncio.Event()
+
+    @app.topic("orders", value=str, partitions=1).subscribe(group="g", drain_s=0)
+    async def handle(text: str) -> None:
+        if text == "b":
+            await free.wait()
+
+    async with app:
+        writer, topic = await begun(connection), app.engine.topics.all()["orders"]
+        await writer.write(topic, 0, b"a")
+        await writer.write(topic, 0, b"b")
+        await writer.end(commit=True)
+        await until(lambda: app.running[0].executor.oldest_s > 0.3)
+    assert await committed(connection, "g") == {FIRST: 1}

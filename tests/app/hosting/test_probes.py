@@ -1,0 +1,234 @@
+"""The HTTP port of `app.run`: what each probe says in each state, and what clients cannot do to the app."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import http.client
+import json
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+from prometheus_client import REGISTRY, Gauge
+
+from redbroker import RedBroker, SettingsError
+from redbroker.app.hosting.metrics import AppMetrics
+from redbroker.app.hosting.probes import routes, server, state
+from redbroker.settings.config import Settings, host_and_port
+from tests.support.programs import run_program
+from tests.support.servers import Server, free_port, wait_until
+from tests.support.warm_python import WARM
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state, "LOOK_S", 0.02)
+    monkeypatch.setattr(state, "LATE_S", 0.4)
+
+
+class Service:
+    """An app whose handler waits for `go`, in the way that the record names."""
+
+    def __init__(self, url: str, stuck_after_s: float = 300, **settings: Any) -> None:
+        self.app, self.port = RedBroker(url, **settings), free_port()
+        self.began, self.go = threading.Event(), threading.Event()
+        self.orders = self.app.topic("orders", value=str, partitions=1)
+
+        @self.orders.subscribe(group="billing", stuck_after_s=stuck_after_s)
+        async def bill(how: str) -> None:
+            self.began.set()
+            if how == "block":
+                self.go.wait(60)
+            await asyncio.to_thread(self.go.wait, 60)
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[Service]:
+        with ThreadPoolExecutor(1) as pool:
+            ended = pool.submit(self.app.run, http=f"127.0.0.1:{self.port}")
+            try:
+                wait_until(lambda: is_open(self.port))
+                yield self
+            finally:
+                self.go.set()
+                wait_until(lambda: ended.done() or self.app.is_running)
+                self.stop()
+                ended.result(30)
+        assert not is_open(self.port)
+
+    def stop(self) -> None:
+        """What SIGTERM does in the main thread."""
+        with contextlib.suppress(AttributeError, RuntimeError):  # it has stopped
+            self.app.loop.call_soon_threadsafe(self.app._ended.set)
+
+    def handle(self, how: str) -> None:
+        self.wait_for("ready")
+        threading.Thread(target=self.orders.blocking.send, args=(how,)).start()
+        assert self.began.wait(30)
+
+    def get(self, path: str, method: str = "GET") -> tuple[int, str]:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=10)) as connection:
+            connection.request(method, path)
+            reply = connection.getresponse()
+            return reply.status, reply.read().decode()
+
+    def wait_for(self, name: str, live: int = 200) -> None:
+        expected = (200 if name == "ready" else 503, f"{name}\n"), live
+        wait_until(lambda: (self.get("/readyz"), self.get("/livez")[0]) == expected, what=name)
+
+
+def is_open(port: int) -> bool:
+    with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), 5):
+        return True
+    return False
+
+
+def test_an_app_is_alive_while_it_waits_for_redis_and_while_it_drains() -> None:
+    with Server() as redis:
+        redis.kill()
+        with Service(redis.url).running() as service:
+            try:
+                service.wait_for("starting")
+                assert "redbroker_client_up 0.0" in service.get("/metrics")[1]
+            finally:
+                redis.start()
+            service.handle("wait")
+            status, text = service.get("/healthz?verbose")
+            assert (status, json.loads(text)["subscriptions"][0]["group"]) == (200, "billing")
+            service.stop()
+            service.wait_for("stopping")
+            assert service.get("/healthz")[0] == 503
+
+
+def test_what_an_app_sends_before_it_runs_does_not_count_as_its_start() -> None:
+    with Server() as redis:
+        service = Service(redis.url)
+        service.orders.blocking.send("wait")
+        redis.kill()
+        with service.running():
+            try:
+                service.wait_for("starting")
+            finally:
+                redis.start()
+            service.wait_for("ready")
+
+
+def test_a_stuck_handler_asks_for_a_restart_but_not_while_redis_is_unreachable() -> None:
+    with Server() as redis, Service(redis.url, stuck_after_s=0.2).running() as service:
+        service.handle("wait")
+        service.wait_for("stuck", live=503)
+        redis.stop()
+        try:
+            service.wait_for("unreachable", live=200)
+        finally:
+            redis.cont()
+        service.wait_for("stuck", live=503)
+        service.go.set()
+        service.wait_for("ready")
+
+
+def test_a_blocked_event_loop_asks_for_a_restart_after_the_session(valkey: Server) -> None:
+    with Service(valkey.url, session_timeout_ms=2_000, group_min_session_timeout_ms=1_000).running() as service:
+        service.handle("block")
+        service.wait_for("blocked", live=200)
+        assert "redbroker_client_up 0.0" in service.get("/metrics")[1]
+        service.wait_for("blocked", live=503)
+        service.go.set()
+        service.wait_for("ready")
+
+
+def test_slow_and_wrong_clients_use_few_connections_and_delay_no_probe(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def is_closed(client: socket.socket) -> bool:
+        with contextlib.suppress(ConnectionError):
+            return client.recv(1) == b""
+        return True
+
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 8)
+    with Service(valkey.url).running() as service, contextlib.ExitStack() as clients:
+
+        def connect(data: bytes) -> socket.socket:
+            client = clients.enter_context(socket.create_connection(("127.0.0.1", service.port), 5))
+            with contextlib.suppress(ConnectionError):
+                client.sendall(data)
+            return client
+
+        slow = [connect(b"GET /livez HTTP/1.1\r\n") for _ in range(40)]
+        service.wait_for("ready")
+        assert all(map(is_closed, slow[:32]))
+        assert is_closed(connect(b"\x16\x03\x01 no HTTP\r\n\r\n"))
+        assert is_closed(connect(b"GET /livez HTTP/1.1\r\nX: " + b"x" * 100_000))
+        monkeypatch.setattr(server, "CONNECTION_S_MAX", 0.2)
+        assert is_closed(connect(b""))
+        monkeypatch.setattr(server, "CONNECTION_S_MAX", 10)
+        assert service.get("/livez", "HEAD") == (200, "")
+        assert service.get("/livez", "POST")[0] == 405
+        assert service.get("/") == (404, "This port has /livez, /readyz, /healthz and /metrics.\n")
+
+
+def test_scrapes_share_a_response_and_a_failing_metric_stops_nothing(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    service, own, values = Service(valkey.url), Gauge("own", "Of the program."), [7]
+    own.set_function(values.pop)  # fails the second time
+    REGISTRY.register(registered := AppMetrics(service.app))
+    request.addfinalizer(lambda: [REGISTRY.unregister(each) for each in (own, registered)])
+    monkeypatch.setattr(routes, "SHARED_S", 1)
+    with service.running():
+        service.wait_for("ready")
+        with ThreadPoolExecutor(4) as pool:
+            [(status, text)] = set(pool.map(service.get, ["/metrics"] * 4))
+        assert (status, text.count("\nown 7.0"), text.count("\nredbroker_client_up 1.0")) == (200, 1, 1)
+        wait_until(lambda: time.sleep(0.1) or service.get("/metrics")[0] == 500)
+        service.wait_for("ready")
+
+
+def test_a_port_in_use_and_a_wrong_address_name_the_fix(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        monkeypatch.setenv("REDBROKER_APP_HTTP", f"127.0.0.1:{taken.getsockname()[1]}")
+        with pytest.raises(SettingsError, match=r"is in use\. Fix: choose another address with app\.run"):
+            RedBroker().run()
+    for wrong in (8080, "8080", ":8080", "http://127.0.0.1:8080", "127.0.0.1:80800"):
+        with pytest.raises(SettingsError, match=r"http = .* is wrong: expected HOST:PORT"):
+            RedBroker().run(http=wrong)
+    with pytest.raises(SettingsError, match="app_http = '8080' is wrong: expected HOST:PORT"):
+        Settings(app_http="8080")
+    assert host_and_port("[::1]:8080") == ("::1", 8080)
+
+
+async def test_only_run_opens_the_port(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("REDBROKER_APP_HTTP", f"127.0.0.1:{(port := free_port())}")
+    app = RedBroker(valkey.url)
+    for running in (app.sending(), app.lifespan()):
+        async with running:
+            assert not is_open(port)
+
+
+FORKS = """
+import os, signal, socket, sys
+from redbroker import RedBroker
+
+app, port, (read, write) = RedBroker(sys.argv[1]), int(sys.argv[2]), os.pipe()
+work = app.queue("work", value=int)
+
+@work.worker()
+async def fork(_: int) -> None:
+    if not os.fork():
+        os.close(write)
+        os.read(read, 1)  # until the parent ends
+        os._exit(0)
+    os.kill(os.getpid(), signal.SIGTERM)
+
+work.blocking.send(1)
+app.run(http=f"127.0.0.1:{port}")
+socket.create_server(("127.0.0.1", port)).close()
+"""
+
+
+def test_a_child_process_does_not_keep_the_port(valkey: Server) -> None:
+    run_program(FORKS, valkey.url, str(free_port()), python=WARM)

@@ -1,0 +1,103 @@
+"""Acknowledgements whose replies are lost."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any, Literal
+
+import pytest
+
+from redbroker.app.app import RedBroker
+from redbroker.app.jobs.locked_partition import LockedJob, LockedPartition
+from redbroker.app.testing.app_test import AppTest
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.client.types import ConsumerRecord
+from redbroker.engine.shares.shares import ShareLimits, SharePartition
+from tests.support.waiting import until
+
+LIMITS = ShareLimits(dead_letters=True)
+
+
+class LossyShare:
+    """A share partition that loses the first `acknowledge`, or its reply if it is `stored`."""
+
+    def __init__(self, share: SharePartition) -> None:
+        self.partition, self._share = share.partition, share
+        self.calls: list[list[str]] = []
+        self.stored = True
+
+    async def acknowledge(self, member: str, limits: ShareLimits, acknowledgements: Any) -> list[int]:
+        first = not self.calls
+        lost = await self._share.acknowledge(member, limits, acknowledgements) if self.stored or not first else []
+        self.calls.append([each.type for each in acknowledgements])
+        if first:
+            raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, "The change may be stored.")
+        return lost
+
+
+class Place:
+    """A partition with two jobs, whose first acknowledgement gets no reply."""
+
+    def __init__(self, app: RedBroker, share: SharePartition) -> None:
+        self.share, self.lossy = share, LossyShare(share)
+        self.partition = LockedPartition(self.lossy, "ann", LIMITS, app.clock, lambda name, task: None)  # type: ignore[arg-type]
+
+    async def lock(self, offset: int) -> LockedJob | None:
+        self.partition.begin_read()
+        [found] = (await self.share.acquire("ann", LIMITS, end=offset + 1, most=1, begin=0)).ranges
+        assert found.first_offset == offset
+        return self.partition.lock(
+            ConsumerRecord("jobs", 0, offset, 0, None, b""), found.attempts, 0.0, expired=found.expired
+        )
+
+    async def ben_locks(self) -> int:
+        return len((await self.share.acquire("ben", LIMITS, end=1, most=1)).ranges)
+
+
+@asynccontextmanager
+async def a_place() -> AsyncIterator[tuple[AppTest, Place]]:
+    app = RedBroker()
+    async with app.test() as t:
+        for value in (b"a", b"b"):
+            await app.send_bytes("jobs", value, partition=0)
+        topic = t.engine.topics.all()["jobs"]
+        yield t, Place(app, t.engine.shares.of(topic, 0, "jobs"))
+
+
+@pytest.mark.parametrize(
+    ("ending", "delay_ms"), [("return", 0), ("release", 0), ("release", 1000), ("release", 60_000)]
+)
+async def test_a_job_that_is_locked_again_is_not_released_again(
+    ending: Literal["return", "release"], delay_ms: int
+) -> None:
+    async with a_place() as (t, place):
+        job = await place.lock(0)
+        assert job is not None
+        job.finish(ending, delay_ms)
+        await until(lambda: len(place.lossy.calls) == 1)
+        t.clock.advance(delay_ms / 1000)
+        job, other = await place.lock(0), await place.lock(1)
+        assert job is not None, "it must run, because its lock is new"
+        assert other is not None
+        other.finish()
+        await place.partition.flush()
+        assert place.lossy.calls == [[ending], ["accept"]]
+        assert job.is_locked
+        assert not await place.ben_locks(), "the job runs, so it is locked"
+
+
+async def test_a_job_whose_lock_ended_before_its_release_arrived_is_released_again() -> None:
+    async with a_place() as (t, place):
+        job = await place.lock(0)
+        assert job is not None
+        place.lossy.stored = False
+        job.finish("release", 1000)
+        await until(lambda: len(place.lossy.calls) == 1)
+        t.clock.advance(LIMITS.lock_ms / 1000)
+        assert await place.lock(0) is None
+        await place.partition.flush()
+        assert place.lossy.calls == [["release"], ["release"]]
+        assert not await place.ben_locks()
+        t.clock.advance(1)
+        assert await place.ben_locks()

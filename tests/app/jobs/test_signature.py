@@ -1,0 +1,154 @@
+"""A worker calls a job function with arguments that are equal to those of its sender."""
+
+from __future__ import annotations
+
+import enum
+import functools
+import threading
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+from uuid import UUID
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from pydantic import BaseModel, Field
+
+from redbroker.app.jobs.job import Job
+from redbroker.app.jobs.signature import Signature, UnknownCall, function_of
+
+if TYPE_CHECKING:
+    from collections import OrderedDict as OnlyForCheckers
+
+
+class Size(enum.Enum):
+    SMALL = "s"
+
+
+@dataclass
+class Box:
+    width: int
+
+
+class Order(BaseModel):
+    number: int = Field(alias="No")
+
+
+class Point(msgspec.Struct):
+    x: int
+
+
+def called(function: Any, *args: Any, **kwargs: Any) -> Any:
+    """What the function returns in a worker."""
+    signature = Signature(function, "f")
+    value = signature.encode(args, kwargs)
+    assert function_of(value) == "f"
+    by_position, by_name = signature.bind(signature.decode(value), "the job")
+    return function(*by_position, **by_name)
+
+
+def resize(image: int, width: Annotated[int, Field(gt=0)] = 800, note: str = None, plain=None) -> Any:  # noqa: RUF013
+    return image, width, note, plain
+
+
+def test_only_arguments_that_were_passed_are_stored_by_name() -> None:
+    value = Signature(resize, "resize").encode((7,), {"note": None})
+    assert value == b'{"function":"resize","arguments":{"image":7,"note":null}}'
+
+
+def test_annotated_types_arrive() -> None:
+    def typed(a: datetime, b: UUID, c: Decimal, d: Size, e: list[Box], f: Order, g: Point | None, h: Box, i: set[int]):
+        return a, b, c, d, e, f, g, h, i
+
+    values = datetime.now(UTC), UUID(int=1), Decimal("1.10"), Size.SMALL, [Box(1)], Order(No=2), Point(3), Box(4), {5}
+    assert called(typed, *values) == values
+
+
+@given(st.lists(st.integers(), min_size=1, max_size=4), st.dictionaries(st.sampled_from("cxy"), st.text(max_size=3)))
+def test_all_kinds_of_parameters_get_what_a_direct_call_gives(args: list[int], kwargs: dict[str, str]) -> None:
+    def function(job: Job, a: int, /, b: int = -1, *more: int, c: str = "", **others: str) -> Any:
+        return job, a, b, more, c, others
+
+    assert called(function, *args, **kwargs) == function("the job", *args, **kwargs)
+
+
+def test_decorated_functions_and_names_that_only_type_checkers_know() -> None:
+    def function(rows: OnlyForCheckers, box: Box, *, job: Job | None = None) -> Any:
+        return rows, box, job
+
+    wrapper = functools.wraps(function)(lambda first, *args, **kwargs: function(first, *args, **kwargs))
+    assert called(wrapper, {"a": 1}, Box(2)) == ({"a": 1}, Box(2), "the job")
+    assert called(functools.partial(function, {}), Box(2)) == ({}, Box(2), "the job")
+
+
+@pytest.mark.parametrize(
+    ("args", "kwargs", "text"),
+    [
+        ((), {}, r"f\(\): missing a required argument: 'image'"),
+        ((1, 2, "", 4, 5), {}, "too many positional arguments"),
+        ((1,), {"image": 1}, "multiple values for argument 'image'"),
+        ((1,), {"height": 1}, "unexpected keyword argument 'height'"),
+        (("7",), {}, "image: Input should be a valid integer"),
+        ((1,), {"plain": [(1, 2)]}, "plain.0 is of type tuple and would be read as list.* a list for a tuple"),
+        (("secret",), {}, "image: Input should be a valid integer"),
+        ((None,), {}, "image: Input should be a valid integer"),
+        ((1, 0), {}, "width: Input should be greater than 0"),
+        ((1,), {"plain": UUID(int=1)}, "plain is of type UUID and would be read as str. Fix: pass values"),
+        ((1,), {"plain": {1: 2}}, "plain would be read with other keys"),
+        ((1,), {"plain": threading.Lock()}, "Unable to serialize unknown type"),
+    ],
+)
+def test_wrong_arguments_are_rejected_by_the_sender(args: Any, kwargs: Any, text: str) -> None:
+    with pytest.raises(TypeError, match=text) as error:
+        Signature(resize, "f").encode(args, kwargs)
+    assert "secret" not in str(error.value)
+
+
+def test_parameters_that_no_job_can_have() -> None:
+    def with_a_thread(thread: threading.Thread) -> None: ...
+    def bound(self, image: int) -> None: ...
+
+    with pytest.raises(TypeError, match=r"cannot have the parameter `thread.*Fix: pass an id"):
+        Signature(with_a_thread, "f")
+    with pytest.raises(TypeError, match=r"Fix: `size: Annotated"):
+        Signature(lambda size=Field(default=3): None, "f")  # noqa: B008
+    with pytest.raises(TypeError, match="write `job: Job`"):
+        Signature(bound, "f")
+
+
+def test_jobs_of_other_versions_and_other_languages() -> None:
+    def function(box: Box) -> None: ...
+
+    signature, foreign = (
+        Signature(function, "größe"),
+        b'{"arguments": {"box": {"width": 1, "new": 2}}, "function": "f"}',
+    )
+    assert (function_of(foreign), signature.decode(foreign)) == ("f", {"box": Box(1)})
+    assert function_of(b'{"function":"gr\\u00f6\\u00dfe"}') == function_of(signature.encode((Box(1),), {})) == "größe"
+    with pytest.raises(UnknownCall, match="do not fit größe: dry_run: there is no such name"):
+        signature.decode(b'{"function":"f","arguments":{"box":{"width":1},"dry_run":true}}')
+    with pytest.raises(ValueError, match="not JSON"):
+        signature.decode(b'{"function":"f",')
+    for value in None, b"", b"[]", b'{"function":1}', b"\xff", b'{"function":"\xff"}', b'{"function":"f':
+        with pytest.raises(ValueError, match="so a job is JSON such as"):
+            function_of(value)
+
+
+def test_only_the_class_job_is_the_job() -> None:
+    def function(number: Annotated[int, "Job number"], kind: Literal["Job", "CronJob"] = "CronJob") -> Any:
+        return number, kind
+
+    assert called(function, 1) == (1, "CronJob")
+
+
+def test_an_old_version_does_not_convert_what_a_new_one_sends() -> None:
+    def old(code: int | None = None, codes: dict[int, list[float]] | None = None) -> Any:
+        return codes
+
+    assert called(old, codes={1: [2]}) == {1: [2.0]}
+    for arguments in b'{"code":"01234"}', b'{"codes":{"1":["02"]}}':
+        with pytest.raises(UnknownCall):
+            Signature(old, "f").decode(b'{"function":"f","arguments":%b}' % arguments)

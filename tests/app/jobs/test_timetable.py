@@ -1,0 +1,63 @@
+"""When schedules are due."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from datetime import datetime
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from redbroker.app.jobs.timetable import next_ms, text_of, times_of
+
+BERLIN = "Europe/Berlin"
+
+
+def at(text: str, tz: str = "UTC") -> int:
+    return round(datetime.fromisoformat(text).replace(tzinfo=ZoneInfo(tz)).timestamp() * 1000)
+
+
+@pytest.mark.parametrize(
+    ("every", "tz", "after", "expected"),
+    [
+        ("0 3 * * *", "UTC", "2026-01-01 02:59:59", "2026-01-01 03:00"),
+        ("0 3 * * *", "UTC", "2026-01-01 03:00", "2026-01-02 03:00"),
+        ("0 3 * * *", BERLIN, "2026-07-01 00:00", "2026-07-01 03:00"),
+        ("30 2 * * *", BERLIN, "2026-03-29 00:00", "2026-03-29 03:00"),  # 2:30 does not exist on this day
+        ("*/15 * * * MON-FRI", "UTC", "2026-01-02 23:59", "2026-01-05 00:00"),
+    ],
+)
+def test_the_next_time_of_a_cron_line(every: str, tz: str, after: str, expected: str) -> None:
+    assert next_ms(*times_of(text_of(every, tz)), at(after, tz)) == at(expected, tz)
+
+
+@pytest.mark.parametrize("every", ["15m", "15 minutes", 900])
+def test_intervals_are_the_same_in_each_process(every: Any) -> None:
+    found = times_of(text_of(every, "UTC"))
+    assert next_ms(*found, at("2026-01-01 10:07")) == next_ms(*found, at("2026-01-01 10:00")) == at("2026-01-01 10:15")
+
+
+@pytest.mark.parametrize(
+    ("every", "tz", "error"),
+    [
+        ("61 3 * * *", "UTC", r'Write it as for cron: every="0 3 \* \* \*" is each day at 3:00'),
+        ("0 3 30 2 *", "UTC", "every = '0 3 30 2 \\*' is wrong"),
+        ("daily", "UTC", 'Write every="30s"'),
+        ("10ms", "UTC", "too short: at least 1 s"),
+        ("0 3 * * *", "Berlin", r'tz = .Berlin. is not a time zone\. Write it as tz="Europe/Berlin"'),
+    ],
+)
+def test_the_error_shows_a_right_value(every: str, tz: str, error: str) -> None:
+    with pytest.raises(ValueError, match=error):
+        text_of(every, tz)
+
+
+def test_time_zones_are_known_where_the_system_has_none() -> None:
+    program = "from redbroker.app.jobs.timetable import text_of; print(text_of('0 3 * * *', 'Europe/Berlin'))"
+    ended = subprocess.run(
+        [sys.executable, "-c", program], env=os.environ | {"PYTHONTZPATH": ""}, capture_output=True, text=True
+    )
+    assert (ended.stdout, ended.stderr) == ("Europe/Berlin 0 3 * * *\n", "")

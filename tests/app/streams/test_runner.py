@@ -1,0 +1,80 @@
+"""What stops the streams of an app."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from typing import Any
+
+import orjson
+import pytest
+
+from redbroker import RedBroker
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.streams.applications import Applications
+from redbroker.streams.tasks.task import Task
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+
+async def test_is_settled_raises_the_cause_if_the_streams_stop_meanwhile(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = RedBroker(valkey.url, application_id="shop")
+    app.stream("orders", partitions=1).map(lambda value: 1 / value).to("shares")
+    async with app:
+        streams = app.streams
+        assert streams is not None
+        await until(streams.is_settled)
+        end_offsets = streams.consumer.end_offsets
+
+        async def stop_first(*partitions: Any) -> Any:
+            await app.send("orders", 0)
+            await until(lambda: app.failure is not None)
+            return await end_offsets(*partitions)
+
+        monkeypatch.setattr(streams.consumer, "end_offsets", stop_first)
+        with pytest.raises(Exception) as caught:
+            await streams.is_settled()
+        assert caught.value is app.failure
+
+
+async def test_a_task_fails_when_the_time_to_close_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next owner repeats the work. So Python must not report an error that was never read."""
+
+    async def close(task: Task, **_: Any) -> None:
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            raise KafkaError(ErrorCode.PRODUCER_FENCED) from None
+
+    app = RedBroker(application_id="app", close_timeout_ms=1)
+    app.stream("in", partitions=1).to("out")
+    async with app.test():
+        monkeypatch.setattr(Task, "close", close)
+    gc.collect()  # then it would report the error, and the test fails
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+async def test_tasks_are_closed_for_the_version_that_has_started_last(
+    monkeypatch: pytest.MonkeyPatch, is_earlier: bool
+) -> None:
+    """An earlier one stores the description of the app without the fields that it does not know."""
+    closed, close = [], Task.close
+
+    async def closes(task: Task, *, for_earlier_version: bool = False) -> None:
+        closed.append(for_earlier_version)
+        await close(task, for_earlier_version=for_earlier_version)
+
+    def earlier(stored: bytes | None) -> bytes:
+        return orjson.dumps({name: each for name, each in orjson.loads(stored or b"").items() if name != "is_sorted"})
+
+    app = RedBroker(application_id="app")
+    app.stream("in", partitions=1).group_by(lambda value: value).count()
+    async with app.test() as t:
+        if is_earlier:
+            await Applications(t.engine.storage, t.engine.durability, t.engine.settings.key_prefix).change(
+                "app", earlier
+            )
+        monkeypatch.setattr(Task, "close", closes)
+    assert closed == [is_earlier, is_earlier]

@@ -1,0 +1,104 @@
+"""Pauses between attempts, headers of failed records, and names of retry topics."""
+
+from __future__ import annotations
+
+import doctest
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from redbroker.app import retries
+from redbroker.app.retries import History, Retry, headers_after, history_of, retry_pattern, retry_topic
+from redbroker.client.types import ConsumerRecord
+from redbroker.engine.metadata.topic import check_name
+from redbroker.machines.subscriptions import matcher
+
+FIRST = ConsumerRecord("orders", 3, 41, 1_000, b"k", b"v", [("trace", b"7f"), ("nothing", None)])
+
+
+def test_the_example_is_correct() -> None:
+    assert doctest.testmod(retries).failed == 0
+
+
+def test_pauses_grow_up_to_backoff_max_s_or_are_fixed() -> None:
+    grows = Retry(attempts=9, backoff_s=1, backoff_max_s=10)
+    assert [grows.pause_s(attempt) for attempt in range(1, 7)] == [1, 2, 4, 8, 10, 10]
+    assert [Retry(backoff="fixed", backoff_s=3).pause_s(attempt) for attempt in (1, 4)] == [3, 3]
+
+
+def test_listed_exceptions_are_retried_until_the_last_attempt() -> None:
+    retry = Retry(attempts=2, on=(OSError,))
+    assert retry.again(1, ConnectionError())
+    assert not retry.again(1, ValueError())
+    assert not retry.again(2, ConnectionError())
+    assert retry.again(1, ExceptionGroup("of a task group", [ConnectionError(), TimeoutError()]))
+    assert not retry.again(1, ExceptionGroup("of a task group", [ConnectionError(), ValueError()]))
+
+
+@pytest.mark.parametrize(
+    ("wrong", "name"),
+    [({"attempts": 0}, "attempts"), ({"attempts": 99}, "attempts"), ({"backoff": "linear"}, "backoff"),
+     ({"backoff_s": 301}, "backoff_s"), ({"factor": 0.5}, "factor"), ({"on": [OSError]}, "on"),
+     ({"on": ("OSError",)}, "on")],
+)  # fmt: skip
+def test_an_invalid_retry_is_rejected_with_the_name_of_its_argument(wrong: dict[str, float], name: str) -> None:
+    with pytest.raises(ValueError, match=f"^{name} = "):
+        Retry(**wrong)  # type: ignore[arg-type]
+
+
+def test_a_record_keeps_its_origin_and_headers_over_all_attempts() -> None:
+    once = ConsumerRecord("orders.billing.retry-1", 0, 7, 2_000, b"k", b"v", headers_after(
+        FIRST, ValueError("no such customer"), "billing", 5_000))  # fmt: skip
+    assert history_of(FIRST) == History(0, 0, "orders", 3, 41, 1_000)
+    assert history_of(once) == History(1, 5_000, "orders", 3, 41, 1_000, "billing")
+    dead = headers_after(once, TimeoutError("bank"), "billing")
+    assert dead == [
+        ("trace", b"7f"), ("nothing", None), ("redbroker-attempt", b"2"), ("redbroker-group", b"billing"),
+        ("redbroker-origin", b"orders/3/41/1000"), ("redbroker-cause", b"TimeoutError: bank"),
+    ]  # fmt: skip
+
+
+def test_a_cause_is_truncated_and_may_contain_any_text() -> None:
+    headers = dict(headers_after(FIRST, ValueError("\ud800" + "x" * 5_000), "g"))
+    assert len(headers["redbroker-cause"] or b"") <= 1_000
+
+
+@given(st.lists(st.tuples(st.sampled_from(["redbroker-attempt", "redbroker-due-ms", "redbroker-origin"]), st.binary())))
+def test_invalid_headers_are_ignored(headers: list[tuple[str, bytes]]) -> None:
+    record = FIRST._replace(headers=headers)
+    assert history_of(record).attempts >= 0
+    headers_after(record, ValueError(), "g")
+
+
+# --- names of retry topics ------------------------------------------------------------------------------------------
+
+NAMES = st.text("ab._-", min_size=1, max_size=6) | st.text(min_size=1, max_size=40)
+TOPICS = st.text("ab._-", min_size=1, max_size=6).filter(lambda name: name not in (".", ".."))
+
+
+def test_retry_topics_contain_the_name_of_the_group() -> None:
+    assert retry_topic("orders", "billing", 1) == "orders.billing.retry-1"
+    assert retry_topic("orders", "data/x:y", 2).startswith("orders.data-x-y.")
+
+
+@given(TOPICS | st.just("t" * 249), NAMES | st.just("g" * 300), st.integers(1, 20))
+def test_the_pattern_matches_all_retry_topics_of_a_group(topic: str, group: str, attempt: int) -> None:
+    name = retry_topic(topic, group, attempt)
+    check_name(name)
+    assert matcher(retry_pattern(topic, group))(name)
+    assert not matcher(retry_pattern(topic, group))(topic)
+
+
+@given(st.tuples(TOPICS, NAMES), st.tuples(TOPICS, NAMES))
+@example(("orders", "eu.billing"), ("orders", "eu_billing"))
+@example(("orders", "eu.billing"), ("orders.eu", "billing"))
+def test_two_groups_never_share_a_retry_topic(one: tuple[str, str], other: tuple[str, str]) -> None:
+    """Their names also differ if `.` and `_` are equal, as in Kafka's check for colliding topics."""
+    alike = [topic.replace(".", "_") for topic, _ in (one, other)]
+    if one != other and (one[0] == other[0] or alike[0] != alike[1]):
+        assert len({retry_topic(*each, 1).replace(".", "_") for each in (one, other)}) == 2
+
+
+def test_retry_topics_of_earlier_versions_are_still_read() -> None:
+    assert matcher(retry_pattern("orders", "eu.billing"))("orders.eu.billing.retry-3")

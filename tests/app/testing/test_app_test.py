@@ -1,0 +1,295 @@
+"""Tests of an app without a server."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+import pytest
+
+from redbroker.app.app import RedBroker
+from redbroker.app.calls.context import Context
+from redbroker.app.retries import Retry
+from redbroker.base.errors import KafkaError
+from redbroker.client.connection import Connection
+from redbroker.client.errors import DeserializationError, SerializationError
+
+
+@dataclass
+class Order:
+    id: int
+
+
+@dataclass
+class Invoice:
+    order: int
+
+
+def service(**options: object) -> RedBroker:
+    app = RedBroker("redis://nowhere.invalid:1")
+    app.topic("invoices", key=str, value=Invoice)
+
+    @app.topic("orders", key=str, value=Order, partitions=3).subscribe(
+        group="billing",
+        **{"retry": Retry(attempts=3, backoff_s=10), "dlq": "dead", "to": "invoices", **options},  # type: ignore[arg-type]
+    )
+    async def bill(order: Order, ctx: Context) -> Invoice | None:
+        if order.id == 13 or (order.id == 7 and ctx.attempt == 1):
+            raise ValueError("unlucky")
+        return Invoice(order.id) if order.id else None
+
+    return app
+
+
+async def test_the_result_of_a_handler_is_sent() -> None:
+    async with service().test() as t:
+        sent = await t.send("orders", Order(1), key="42")
+        assert (sent.topic, sent.offset) == ("orders", 0)
+        await t.send("orders", Order(0), key="42")
+        [record] = await t.records("invoices")
+        assert (record.key, record.value) == ("42", Invoice(1))
+
+
+async def test_a_retry_runs_at_its_time() -> None:
+    async with service().test() as t:
+        await t.send("orders", Order(7), key="a")
+        await t.send("orders", Order(8), key="a")
+        assert await t.sent("invoices") == [Invoice(8)]  # does not wait for the failed record
+        assert [str(error) for _, error in t.failures] == ["unlucky"]
+        await t.advance(9.9)
+        assert await t.sent("invoices") == [Invoice(8)]
+        await t.advance(0.1)
+        assert await t.sent("invoices") == [Invoice(8), Invoice(7)]
+
+
+async def test_a_record_becomes_a_dead_letter_after_its_last_attempt() -> None:
+    app = service()
+    async with app.test() as t:
+        sent = await t.send("orders", Order(13), key="a", headers=[("trace", b"7f")])
+        for wait_s in (10, 20):
+            assert await t.records("dead") == []
+            await t.advance(wait_s)
+        [dead] = await t.records("dead")
+        assert (dead.key, dead.value) == (b"a", b'{"id":13}')
+        headers = dict(dead.headers)
+        assert headers["trace"] == b"7f"
+        assert headers["redbroker-attempt"] == b"3"
+        assert headers["redbroker-cause"] == b"ValueError: unlucky"
+        assert (headers["redbroker-origin"] or b"").startswith(f"orders/{sent.partition}/{sent.offset}/".encode())
+        [health] = app.health()["subscriptions"]
+        assert (health["handled"], health["retried"], health["dead"]) == (0, 2, 1)
+
+
+async def test_a_dead_letter_that_is_handled_or_resent_has_all_attempts_again() -> None:
+    app, seen = service(), []
+
+    @app.topic("dead", key=bytes, value=bytes).subscribe(group="undertaker", retry=Retry(attempts=2, backoff_s=10))
+    async def bury(order: bytes, ctx: Context) -> None:
+        seen.append((ctx.attempt, ctx.origin.topic))
+        if ctx.attempt == 1:
+            raise ValueError("not yet")
+
+    async with app.test() as t:
+        await t.send("orders", Order(13))
+        for _ in range(4):
+            await t.advance(30)
+        assert seen == [(1, "orders"), (2, "orders")]
+        [dead] = await t.records("dead")
+        await t.send("orders", Order(7), headers=dead.headers)
+        await t.advance(10)
+        assert await t.sent("invoices") == [Invoice(7)]
+
+
+async def test_an_exception_that_is_not_retried_makes_a_dead_letter_at_once() -> None:
+    async with service(retry=Retry(on=(OSError,))).test() as t:
+        await t.send("orders", Order(13))
+        assert len(await t.records("dead")) == 1
+
+
+@pytest.mark.parametrize(("policy", "dead"), [("skip", 0), ("dead-letter", 1), (None, 1)])
+async def test_a_value_that_cannot_be_decoded_does_not_stop_other_records(policy: str | None, dead: int) -> None:
+    app = service(undecodable=policy)
+    async with app.test() as t:
+        await app.send_bytes("orders", b"{", partition=0)
+        await app.send_bytes("orders", b'{"id": 5}', partition=0)
+        await t.settle()
+        assert await t.sent("invoices") == [Invoice(5)]
+        assert len(await t.records("dead")) == dead
+        assert len(t.failures) == 1
+        assert app.health()["subscriptions"][0]["skipped"] == 1 - dead
+
+
+async def test_a_value_that_cannot_be_decoded_stops_the_app_without_a_dead_letter_topic() -> None:
+    app = service(dlq=None)
+    async with app.test() as t:
+        await app.send_bytes("orders", b"{")
+        with pytest.raises(DeserializationError, match=r"The value of orders:\d:0 cannot be decoded"):
+            await t.settle()
+
+
+async def test_plain_functions_and_several_groups() -> None:
+    app, seen = RedBroker("redis://nowhere.invalid:1"), []
+    numbers = app.topic("numbers", value=int)
+
+    @numbers.subscribe(group="one")
+    def one(number: int) -> None:
+        seen.append(("one", number))
+
+    @numbers.subscribe(group="two")
+    def two(number: int, ctx: Context) -> None:
+        seen.append(("two", number))
+
+    async with app.test() as t:
+        await t.send("numbers", 5)
+    assert sorted(seen) == [("one", 5), ("two", 5)]
+
+
+async def test_advance_runs_each_retry_and_time_limit_at_its_own_time() -> None:
+    app, tries = RedBroker("redis://nowhere.invalid:1"), list[int]()
+    lines = app.topic("lines", value=str, partitions=1)
+
+    @lines.subscribe(group="g", timeout_s=30, retry=Retry(attempts=4, backoff_s=100), dlq="dead")
+    async def fails(line: str, context: Context) -> None:
+        tries.append((t.clock.now_ms() - began_ms) // 1000)
+        if context.attempt == 2:
+            await asyncio.sleep(3600)
+        raise ValueError(line)
+
+    async with app.test() as t:
+        began_ms = t.clock.now_ms()
+        await t.send("lines", "first")
+        await t.advance(3600)
+        assert tries == [0, 100, 100 + 30 + 200, 330 + 300]
+        assert "took longer than timeout_s (30)" in str(t.failures[1][1])
+        [dead] = await t.records("dead")
+        assert (dead.timestamp_ms - began_ms, t.clock.now_ms() - began_ms) == (630_000, 3_600_000)
+
+
+async def test_each_test_starts_without_records_and_restores_the_app() -> None:
+    app = service()
+    before = app.connection
+    for _ in range(2):
+        async with app.test() as t:
+            await t.send("orders", Order(1))
+            assert await t.sent("invoices") == [Invoice(1)]
+    assert app.connection is before
+
+
+async def test_an_app_with_a_shared_connection_does_not_use_it_in_a_test() -> None:
+    app = RedBroker(Connection("redis://nowhere.invalid:1"))
+    lines = app.topic("lines", value=str)
+    async with app.test() as t:
+        await lines.send("first")
+        assert await t.sent("lines") == ["first"]
+
+
+async def test_settings_of_the_app_apply_in_a_test() -> None:
+    storage = {"replicas": 2, "min_insync_replicas": 3}  # ignored: the engine in memory has no replicas
+    app, seen = RedBroker("redis://nowhere:1", auto_create_topics=False, num_partitions=7, **storage), []
+    configs = {"min.insync.replicas": "2", "remote.storage.enable": True}  # nor does it need a bucket
+    lines = app.topic("lines", value=str, configs=configs)
+    lines.subscribe(group="g", auto_offset_reset="latest")(seen.append)
+    async with app.test() as t:
+        await t.send("lines", "first")
+        assert seen == ["first"]
+        assert {(await lines.send("more", partition=number)).partition for number in range(7)} == set(range(7))
+        with pytest.raises(KafkaError, match="Topic others does not exist, and auto_create_topics is off"):
+            await t.send("others", "first")
+
+
+async def test_advance_by_years() -> None:
+    async with service(retry=Retry(attempts=2, backoff_s=10)).test() as t:
+        await t.advance(10 * 365 * 86_400)
+        await t.send("orders", Order(7))
+        await t.advance(10)
+        assert await t.sent("invoices") == [Invoice(7)]
+
+
+async def test_send_rejects_a_value_of_another_type() -> None:
+    async with service().test() as t:
+        with pytest.raises(SerializationError, match="The value of a record for orders is wrong: Order is expected"):
+            await t.send("orders", Invoice(1))
+        with pytest.raises(SerializationError, match="The key of a record"):
+            await t.send("orders", Order(1), key=5)
+
+
+async def test_a_topic_that_is_not_declared_takes_json_and_dates() -> None:
+    app = service()
+    async with app.test() as t:
+        await app.send("others", {"at": datetime(2026, 12, 1), "size": (1, 2)})
+        assert await t.sent("others") == [b'{"at":"2026-12-01T00:00:00","size":[1,2]}']
+        with pytest.raises(SerializationError, match="The value of a record for others is wrong: ") as error:
+            await app.send("others", {"size": {1, 2}})
+        assert isinstance(error.value, ValueError) and isinstance(error.value, TypeError), "as in earlier versions"
+
+
+async def test_send_waits_for_a_chain_of_handlers() -> None:
+    app, seen = RedBroker("redis://nowhere.invalid:1"), []
+    for stage in range(5, 0, -1):
+        topic = app.topic(f"stage-{stage}", value=int, partitions=2)
+        topic.subscribe(group="g", to=f"stage-{stage + 1}")(lambda number: number + 1)
+
+    @app.topic("stage-6", value=int).subscribe(group="last")
+    async def last(number: int) -> None:
+        seen.append(number)
+
+    async with app.test() as t:
+        for count in range(1, 20):
+            await t.send("stage-1", 0)
+            assert seen == [5] * count
+
+
+async def test_the_clock_starts_when_the_test_says() -> None:
+    app, start = RedBroker(), datetime(2026, 10, 25, 0, 30, tzinfo=UTC)
+    app.topic("lines", value=str, partitions=1)
+    async with app.test(start=start) as t:
+        await t.send("lines", "now")
+        await t.send("lines", "at another time", timestamp_ms=5)
+        assert [record.timestamp_ms for record in await t.records("lines")] == [start.timestamp() * 1000, 5]
+    with pytest.raises(ValueError, match="has no time zone"):
+        app.test(start=datetime(2026, 10, 25))
+
+
+async def test_send_waits_for_streams_behind_handlers() -> None:
+    app = RedBroker(application_id="copy")
+
+    @app.topic("numbers", key=str, value=str).subscribe(group="copy", to="copies", exactly_once=True)
+    def copy(value: str) -> str:
+        return value
+
+    app.stream("copies", value=str).to("results")
+    app.table("results", value=str)
+    async with app.test() as t:
+        for number in range(100):
+            await t.send("numbers", "x", key=str(number))
+            assert await app.query("results").get(str(number)) == "x"
+
+
+async def test_advance_does_not_stop_each_minute_to_delete_finished_jobs() -> None:
+    app = RedBroker()
+    mails = app.queue("mails", value=str, keep="1m")
+
+    @mails.worker
+    async def send(mail: str) -> None: ...
+
+    async with app.test() as t:
+        await mails.send("first")
+        await t.advance(100 * 365 * 86_400)
+        assert await t.sent("mails") == []
+
+
+async def test_a_scheduled_job_sends_a_unique_one_at_the_last_moment_of_advance() -> None:
+    app, ran = RedBroker(), []
+    jobs = app.queue("jobs", value=int)
+    jobs.every("*/15 * * * *", 0, unique="schedule")
+
+    @jobs.worker
+    async def run(number: int) -> None:
+        ran.append(number)
+        if number == 0:
+            await jobs.send(1, unique="second")
+
+    async with app.test() as t:
+        await t.advance(900)
+    assert ran == [0, 1]

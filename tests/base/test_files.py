@@ -1,0 +1,20 @@
+"""Changes of files are found once."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from redbroker.base.files import FileChanges
+
+
+def test_each_change_is_found_once(tmp_path: Path) -> None:
+    file, other = tmp_path / "file", tmp_path / "other"
+    changes = FileChanges(None, file)
+    assert not changes.found()
+    file.write_text("a")
+    assert (changes.found(), changes.found()) == (True, False)
+    other.write_text("b")
+    other.rename(file)
+    assert (changes.found(), changes.found()) == (True, False)
+    file.unlink()
+    assert (changes.found(), changes.found()) == (True, False)

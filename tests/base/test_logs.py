@@ -1,0 +1,84 @@
+"""Logs for people and for machines."""
+
+from __future__ import annotations
+
+import io
+import logging
+from collections.abc import Iterator
+
+import orjson
+import pytest
+
+from redbroker.base.logs import configure
+from redbroker.settings.config import Settings
+
+
+@pytest.fixture(autouse=True)
+def _root_logger_as_it_was() -> Iterator[None]:
+    root = logging.getLogger()
+    handlers, level = root.handlers[:], root.level
+    yield
+    root.handlers[:] = handlers
+    root.setLevel(level)
+
+
+def logged(monkeypatch: pytest.MonkeyPatch, **settings: str) -> str:
+    stream = io.StringIO()
+    monkeypatch.setattr("sys.stderr", stream)
+    loaded = Settings.load(**settings)
+    configure(loaded.log_format, loaded.log_level)
+    logging.getLogger("redbroker.test").warning("%d clients left", 3)
+    logging.getLogger("redbroker.test").info("hello")
+    logging.getLogger("uvicorn").info("chatter")
+    return stream.getvalue()
+
+
+def test_json_logs_are_one_object_per_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    first, second = map(orjson.loads, logged(monkeypatch, log_format="json").splitlines())
+    assert (first["event"], first["level"], first["logger"]) == ("3 clients left", "warning", "redbroker.test")
+    assert second["event"] == "hello"
+
+
+def test_control_characters_in_a_name_start_no_new_log_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.stderr", stream := io.StringIO())
+    configure("text", "info")
+    logging.getLogger("redbroker.test").warning("Group %s is empty.", "a\n\x1b[2Jb")
+    [line] = stream.getvalue().splitlines()
+    assert "Group a\\n\\x1b[2Jb is empty." in line
+
+
+def test_a_traceback_and_the_audit_log_do_not_control_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.stderr", stream := io.StringIO())
+    configure("text", "info")
+    try:
+        raise RuntimeError("no group a\x1b[2J")
+    except RuntimeError:
+        logging.getLogger("redbroker.test").exception("failed")
+    assert r"RuntimeError: no group a\x1b[2J" in stream.getvalue()
+    audit = logging.getLogger("redbroker.audit")
+    audit.warning('{"user":"\x9b2J"}')
+    stream.isatty = lambda: True  # type: ignore[method-assign]
+    audit.warning('{"user":"\x9b2J"}')
+    assert stream.getvalue().splitlines()[-2:] == ['{"user":"\x9b2J"}', r'{"user":"\u009b2J"}']
+
+
+def test_console_logs_are_lines_without_colours_in_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = logged(monkeypatch, log_level="warning")
+    assert "3 clients left" in text
+    assert "hello" not in text
+    assert "\x1b" not in text
+
+
+@pytest.mark.parametrize("form", ["console", "json"])
+def test_a_traceback_does_not_contain_the_values_of_variables(monkeypatch: pytest.MonkeyPatch, form: str) -> None:
+    def fail(password: str) -> None:
+        raise RuntimeError(f"{len(password)} characters")
+
+    monkeypatch.setattr("sys.stderr", stream := io.StringIO())
+    configure(form, "info")
+    try:
+        fail("canary" + "-3f2a")
+    except RuntimeError:
+        logging.getLogger("redbroker.test").exception("failed")
+    assert "in fail" in stream.getvalue()
+    assert "canary-3f2a" not in stream.getvalue()

@@ -1,0 +1,183 @@
+"""Moving the offsets of a group after a preview, and deleting groups."""
+
+from __future__ import annotations
+
+import html
+import json
+import re
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from redbroker import Admin, Connection, Consumer, Producer
+from redbroker.base.errors import UsageError
+from redbroker.console.pages.group_changes import partition_numbers, position_of
+from redbroker.engine.groups.offsets import Commit
+from redbroker.machines.classic_group import Leave, LeaveGroup
+from redbroker.operations.positions import Position
+from redbroker.reports.applications import applications_of
+from redbroker.security.acls import Operation, ResourceType
+from tests.support.console import Site, allow, as_alice
+from tests.support.members import Member
+from tests.support.servers import wait_until
+
+
+async def fill(connection: Connection) -> None:
+    """Create 20 messages in each of two partitions of `orders`; `billing` has read 8 and 12 of them."""
+    async with Admin(connection) as admin, Producer(connection) as producer:
+        await admin.create_topic("orders", 2)
+        for number in range(40):
+            await producer.send("orders", b"%d" % number, partition=number % 2)
+    await connection.engine.offsets.commit("billing", [Commit("orders", 0, 8), Commit("orders", 1, 12)])
+
+
+@pytest.fixture
+def site(site: Site) -> Site:
+    site.run(fill)
+    return site
+
+
+async def committed(connection: Connection) -> list[int]:
+    """The offsets of `billing`."""
+    return [each.offset for each in (await connection.engine.offsets.fetch("billing")).values()]
+
+
+async def first_read(connection: Connection) -> bytes:
+    """The first message that a consumer of `billing` receives from partition 0."""
+    async with Consumer("orders", group_id="billing", storage=connection) as consumer:
+        async for record in consumer:
+            if record.partition == 0:
+                return bytes(record.value or b"")
+    raise AssertionError
+
+
+async def stop_members(connection: Connection) -> None:
+    """Remove the members of `billing`, as if their processes had stopped."""
+    group = await connection.engine.groups.get("billing")
+    assert group
+    leaving = tuple(Leave(member_id, None) for member_id in group.members)
+    await connection.engine.groups.handle("billing", LeaveGroup(leaving))
+
+
+def plan_in(site: Site, path: str) -> str:
+    """The plan in the form of a preview."""
+    [plan] = re.findall(r'name="plan" value="([^"]+)"', site.get(path).text)
+    return html.unescape(plan)
+
+
+MOVES = [
+    ("to=shift&value=-1", "2 messages will be read again.", [7, 11]),
+    ("to=last&value=10", "1 message will be read again. 3 messages will be skipped.", [10, 10]),
+    ("to=offset&value=9&topic=orders&partitions=1", "1 message will be read again.", [10, 9]),
+    ("to=end", "21 messages will be skipped.", [20, 20]),
+    ("to=time&value=1h", "40 messages will be read again.", [0, 0]),
+    ("to=start", "No message will be read again or skipped.", [0, 0]),
+]
+"""Moves one after another: the choice, the preview, and the new offsets."""
+
+
+def test_what_the_preview_shows_is_committed(site: Site) -> None:
+    for chosen, sentence, offsets in MOVES:
+        path = f"/group/seek?name=billing&{chosen}"
+        assert sentence in site.text(path)
+        plan = plan_in(site, path)
+        for _ in range(2):  # a double click
+            assert site.post(path, plan=plan).headers["location"].startswith("/group?name=billing&result=")
+        assert [row[2] for row in json.loads(plan_in(site, "/group/seek?name=billing&to=end"))] == offsets
+
+
+def test_offsets_that_changed_after_the_preview_are_kept(site: Site) -> None:
+    path = "/group/seek?name=billing&to=start"
+    plan = plan_in(site, path)
+    site.run(lambda connection: connection.engine.offsets.commit("billing", [Commit("orders", 1, 15)]))
+    response = site.post(path, plan=plan)
+    assert response.status_code == 409
+    assert "Another process has committed an offset of orders:1 meanwhile." in response.text
+    assert "23 messages" in response.text  # the new preview
+    assert "orders has partitions 0 to 1, not 99." in site.post(path, plan='[["orders",99,null,0]]').text
+    assert site.run(committed) == [8, 15]
+
+
+def test_a_group_with_members_is_neither_moved_nor_deleted(site: Site) -> None:
+    path = "/group/seek?name=billing&to=start"
+    plan = plan_in(site, path)
+    site.run(lambda connection: Member(connection.engine.groups, "billing", "worker-7").enter())
+    assert "Group billing has 1 member. Fix: stop its processes first." in site.text(path)
+    assert "worker-7 127.0.0.1" in site.text(path)
+    assert site.post(path, plan=plan).status_code == 409
+    assert "Group billing has 1 member." in site.text("/group/delete?name=billing")
+    assert site.post("/group/delete?name=billing").status_code == 409
+    assert site.run(committed) == [8, 12]
+
+
+def test_retry_topics_and_stream_applications_are_left_alone(site: Site) -> None:
+    async def retry(connection: Connection) -> None:
+        await connection.engine.topics.create("orders.billing.retry-1", 1)
+        await connection.engine.offsets.commit("billing", [Commit("orders.billing.retry-1", 0, 0)])
+
+    site.run(retry)
+    shown = site.text("/group/seek?name=billing&to=start")
+    assert "These topics are not moved, because they only contain retries: orders.billing.retry-1." in shown
+    assert "Move 2 partitions" in shown
+    site.run(lambda connection: applications_of(connection.engine).change("billing", lambda _: b"{}"))
+    shown = site.text("/group/seek?name=billing&to=start")
+    assert "billing is a stream application" in shown
+    assert "fix: redbroker streams reset billing --to start" in shown
+    assert "fix: redbroker streams delete billing" in site.text("/group/delete?name=billing")
+
+
+def test_a_person_resets_a_group_and_sees_the_consumer_read_again(site: Site, tab: Any) -> None:
+    assert site.run(first_read) == b"16"
+    site.run(lambda connection: Member(connection.engine.groups, "billing", "worker-7").enter())
+    tab.goto("/group?name=billing")
+    tab.locator("#partitions").get_by_role("link", name="move").first.click()
+    tab.get_by_text("Members would overwrite the new offsets.").wait_for()
+    site.run(stop_members)
+    tab.get_by_label("Move to").wait_for()
+    assert tab.get_by_label("Partitions").input_value() == "0"
+    tab.get_by_label("Offset", exact=False).last.fill("2")
+    tab.get_by_role("button", name="Preview").click()
+    assert "will be read again" in tab.locator("#preview").inner_text()
+    tab.get_by_role("button", name="Move 1 partition").click()
+    tab.get_by_text("1 partition moved.").wait_for()
+    assert site.run(first_read) == b"4"
+
+
+def test_a_group_is_deleted_after_a_page_that_shows_what_is_lost(site: Site) -> None:
+    shown = site.text("/group/delete?name=billing")
+    assert "loses its place in 2 partitions of orders. It has not read 20 messages yet." in shown
+    assert site.post("/group/delete?name=billing").headers["location"] == "/groups?result=billing"
+    assert site.get("/group?name=billing").status_code == 404
+
+
+def test_a_visitor_moves_only_what_the_acls_allow(guarded: Site) -> None:
+    guarded.run(fill)
+    guarded.run(lambda connection: allow(connection, "billing", ResourceType.GROUP, Operation.READ))
+    path = "/group/seek?name=billing&to=start"
+    plan = {"plan": '[["orders",0,8,0]]'}
+    wait_until(lambda: "Move offsets" in as_alice(guarded, "GET", "/group?name=billing").text)
+    assert "orders" not in as_alice(guarded, "GET", "/group?name=billing").text
+    assert "This group also reads topics that you may not see." in as_alice(guarded, "GET", path).text
+    denied = as_alice(guarded, "POST", path, plan)
+    assert denied.status_code == 403
+    assert "redbroker acl add alice -o read --topic orders" in denied.text
+    assert as_alice(guarded, "POST", "/group/delete?name=billing").status_code == 403
+    guarded.run(lambda connection: allow(connection, "orders", ResourceType.TOPIC, Operation.READ))
+    wait_until(lambda: as_alice(guarded, "POST", path, plan).status_code == 303)
+    assert guarded.run(committed) == [0, 12]
+
+
+def test_positions_are_read_as_people_write_them() -> None:
+    noon = int(datetime(2026, 1, 31, 12, tzinfo=UTC).timestamp() * 1_000)
+    assert position_of("time", "2026-01-31 12:00") == Position("time", noon)
+    assert position_of("time", "1712010512345") == Position("time", 1_712_010_512_345)
+    assert position_of("offset", "1,500") == Position("offset", 1_500)
+    assert position_of("shift", "−20") == Position("shift", -20)
+    assert partition_numbers("0, 3-5", 8) == [0, 3, 4, 5]
+    assert partition_numbers("", 3) == [0, 1, 2]
+    for wrong in (("offset", ""), ("last", "-1"), ("time", "soon"), ("nowhere", "")):
+        with pytest.raises(UsageError):
+            position_of(*wrong)
+    with pytest.raises(UsageError, match="use numbers from 0 to 2"):
+        partition_numbers("1-3", 3)

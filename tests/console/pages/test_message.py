@@ -1,0 +1,68 @@
+"""The page of one message: its neighbours, why there is none, and a safe download."""
+
+from __future__ import annotations
+
+from redbroker import Admin, Connection, Producer
+from redbroker.base.types import TopicPartition
+from tests.support.console import Site
+from tests.support.transactions import begun
+
+
+async def fill(connection: Connection) -> None:
+    """Offsets 0 to 3 deleted, 4 a message, 5 and 6 aborted, 7 a message, 8 open."""
+    async with Admin(connection) as admin, Producer(connection) as producer:
+        await admin.create_topic("orders", 1)
+        topic = connection.engine.topics.all()["orders"]
+        for number in range(5):
+            await producer.send("orders", b"<b>%d</b>" % number, key=b"k")
+        await admin.trim({TopicPartition("orders", 0): 4})
+        writer = await begun(connection)
+        await writer.write(topic, 0, b"aborted")
+        await writer.end(commit=False)
+        await producer.send("orders", b"seven", key=b"k")
+        await writer.write(topic, 0, b"open")
+
+
+OFFSETS = [
+    (0, 404, "is deleted. The oldest one has offset 4 or more"),
+    (4, 200, "Value text 8 B"),
+    (5, 404, "aborted transaction"),
+    (6, 404, "ends a transaction"),
+    (7, 200, "seven"),
+    (8, 404, "until open transactions end"),
+    (9, 404, "no message at offset 9 yet"),
+]
+
+
+def test_each_offset_is_a_message_or_says_why_not(site: Site) -> None:
+    site.run(fill)
+    for offset, status, sentence in OFFSETS:
+        assert sentence in site.text(f"/topics/orders/messages/0/{offset}", status)
+    following = site.get("/topics/orders/messages/0/5?to=next")
+    assert following.headers["location"] == "/topics/orders/messages/0/7"
+    before = site.get("/topics/orders/messages/0/6?to=previous")
+    assert before.headers["location"] == "/topics/orders/messages/0/4"
+    assert site.get("/topics/orders/messages/0/3?to=previous").status_code == 404
+
+
+def test_downloads_are_never_shown_by_a_browser(site: Site) -> None:
+    site.run(fill)
+    response = site.get("/topics/orders/messages/0/4/value")
+    assert response.content == b"<b>4</b>"
+    assert response.headers["content-disposition"] == 'attachment; filename="value-0-4.bin"'
+    assert response.headers["content-type"] == "application/octet-stream"
+    assert response.headers["x-content-type-options"] == "nosniff"
+    assert "There are no bytes to download." in site.text("/topics/orders/messages/0/4/header/0", 404)
+    assert site.get("/topics/orders/messages/0/4/nothing").status_code == 404
+
+
+def test_a_message_with_very_many_headers_has_a_page(site: Site) -> None:
+    async def send(connection: Connection) -> None:
+        async with Admin(connection) as admin, Producer(connection) as producer:
+            await admin.create_topic("orders", 1)
+            await producer.send("orders", b"x", headers=[("h", b"")] * 100_000)
+
+    site.run(send)
+    response = site.get("/topics/orders/messages/0/0")
+    assert "99,500 more headers" in response.text
+    assert len(response.text) < 200_000

@@ -1,0 +1,296 @@
+"""The first page of the console: it says what is wrong, also while Redis hangs, and shows a newcomer how to begin."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from redbroker import Connection
+from redbroker.console import checkup
+from redbroker.console.checkup import Checkup
+from redbroker.console.history import History
+from redbroker.console.pages import overview
+from redbroker.console.pages.overview import voters_health
+from redbroker.console.pages.problems import Master, Problem, Verdict, of_checks, of_cluster, of_groups
+from redbroker.console.rendering import HERE
+from redbroker.engine import Engine
+from redbroker.engine.keys import MetaKeys
+from redbroker.engine.metadata.workers import Workers
+from redbroker.engine.redis.checks import Finding, check_server
+from redbroker.operations.exposure import ending_certificates
+from redbroker.operations.findings import STOPS_ALL
+from redbroker.operations.quorum_health import Health
+from redbroker.settings.config import Settings
+from tests.support.background import running
+from tests.support.command import command
+from tests.support.console import Site, as_alice, running_console
+from tests.support.failures import paused
+from tests.support.servers import Server, wait_until
+from tests.support.waiting import until
+
+KEYS = MetaKeys("rb")
+
+
+def problems(masters: Any, voters: Any, findings: Any, groups: Any, **more: Any) -> list[Problem]:
+    cluster = of_cluster(masters, voters, **{"lost": False, "live": 1, "missing": (), "certificates": {}} | more)
+    return Verdict(cluster, of_checks(findings, cluster), of_groups(groups, current=True)).problems
+
+
+def test_the_worst_problem_comes_first() -> None:
+    masters = [
+        Master("a:1", replies=True, replicas=1, expected=1),
+        Master("b:1", replies=True, replicas=0, expected=1),
+        Master("c:1", replies=True, memory_level=2, share=0.97),
+        Master("d:1", replies=False),
+    ]
+    risk = Finding("risk", "a:1", "appendonly is off", "a restart loses all records", "CONFIG SET appendonly yes")
+    row = {"group": "billing", "state": "Empty", "topic": "orders", "lag": 12, "lag_s": 90.0, "error": None}
+    late = [row, row | {"group": "works", "state": "Stable"}, row | {"group": "new", "lag_s": 5.0}]
+    found = problems(masters, Health(3, "writes continue, but a:2 is not in sync"), [risk], late)
+    assert [(each.level, each.sentence) for each in found] == [
+        ("bad", "Redis at c:1 is full"),
+        ("bad", "Redis at d:1 does not reply"),
+        ("warn", "Redis at b:1 lacks 1 replica"),
+        ("warn", "Writes continue, but a:2 is not in sync"),
+        ("warn", "Risk: a restart loses all records"),
+        ("warn", "Group billing has no consumers"),
+    ]
+    assert found[0].effect == (
+        "New messages are rejected, because 97% of its memory is used. Raise maxmemory, or lower retention.ms."
+    )
+    assert found[-1].effect == (
+        "12 messages of orders wait, the oldest for 1 m 30 s. Start its consumers, or delete the group."
+    )
+    [silent] = problems([], voters_health(None, expected=True), [], [])
+    assert (silent.level, silent.sentence) == ("bad", "No voter replies, so no other master can be selected")
+    assert problems(masters[:1], Health(0, "all is well"), [], late[1:]) == []
+
+
+def test_a_master_that_rejects_writes_is_one_problem() -> None:
+    rejecting = Master("a:1", replies=True, rejects="snapshot", memory_level=1)
+    findings = check_server("a:1", {"aof_enabled": "1"}, None, Settings(), rejects="snapshot")
+    findings.append(Finding("risk", "redis://a:1", "Redis returned an error: MISCONF", STOPS_ALL))
+    [problem] = [each for each in problems([rejecting], None, findings, []) if each.level != "note"]
+    assert (problem.level, problem.sentence) == ("bad", "Redis at a:1 rejects all writes")
+    assert problem.effect == "Its last snapshot has failed. No message, commit or topic can be stored."
+    assert "stop-writes-on-bgsave-error" in problem.fix
+
+
+def test_a_killed_worker_is_a_problem() -> None:
+    [problem] = problems([], None, [], [], missing=["a:9092"])
+    assert (problem.level, problem.sentence) == ("warn", "Worker a:9092 has ended")
+    [problem] = problems([], None, [], [], missing=["a:9092"], live=0)
+    assert (problem.level, "No worker is left" in problem.effect) == ("bad", True)
+
+
+def kill_a_worker(site: Site, valkey: Server) -> None:
+    """Two workers run, and the last heartbeat of a third one was a month ago."""
+
+    async def run(connection: Connection) -> None:
+        engine = connection.engine
+        three = [Workers(engine.storage, KEYS, Settings(worker_timeout_ms=3_600_000)) for _ in range(3)]
+        for port, each in enumerate(three):
+            await each.register("w", port)
+        valkey.command("DEL", KEYS.absent)  # they have run since long before
+        valkey.command("ZINCRBY", KEYS.beats, -30 * 86_400_000, three[2].node_id)
+        await three[0].refresh()
+        await engine.topics.create("orders", 1)
+
+    site.run(run)
+
+
+def test_a_killed_worker_is_missing_in_a_later_console_until_it_is_forgotten(
+    site: Site, tab: Any, valkey: Server
+) -> None:
+    kill_a_worker(site, valkey)
+    valkey.command("ZADD", KEYS.beats, time.time() * 1_000 + 3_600_000, 0)  # it sends heartbeats
+    with running_console(valkey.url, may_change=False) as later:
+        wait_until(lambda: "Worker w:2 has ended" in later.text("/"))
+        text = later.text("/")
+        assert "workers 2 of 3" in text
+        assert "w:2 missing last seen 30 d 0 h ago" in text
+        assert "Forget" not in text
+        assert later.post("/workers/forget", address="w:2").status_code == 400
+    tab.goto("/")
+    tab.get_by_role("button", name="Forget").click()
+    tab.get_by_text("2 of 2").wait_for()
+    assert "w:2" not in site.text("/")  # neither in the checks
+
+
+def test_only_who_may_alter_the_cluster_forgets_a_worker(guarded: Site, valkey: Server) -> None:
+    kill_a_worker(guarded, valkey)
+    assert "w:2" not in as_alice(guarded, "GET", "/").text
+    assert as_alice(guarded, "POST", "/workers/forget", {"address": "w:2"}).status_code == 403
+    wrong = command("doctor", "--forget-worker", "w:7", "--storage", valkey.url)
+    assert (wrong.code, "w:7 is not missing; fix: use one of" in wrong.err) == (2, True)
+    assert "--forget-worker w:2" in command("doctor", "--storage", valkey.url).out
+    assert "w:2" not in command("doctor", "--forget-worker", "w:2", "--storage", valkey.url).out
+
+
+NOTE = Finding("note", "a:1", "the last rewrite of the append-only file has failed", "the file grows")
+ROW = {"group": "billing", "state": "Stable", "topic": "orders", "lag": 0, "lag_s": 0.0, "error": None}
+WELL: dict[str, Any] = {
+    "findings": [], "missing": {}, "letters": {}, "rows": [ROW], "current": True, "masters": [Master("a:1", True)]
+}  # fmt: skip
+CASES: list[tuple[dict[str, Any], str, str]] = [
+    ({}, "All is well", "not known"),
+    ({"findings": None}, "The checks still run", "no risk"),
+    ({"findings": "Redis hangs."}, "The settings could not be checked", "no risk"),
+    ({"findings": [NOTE]}, "The cluster runs, with 1 note from its checks", "no risk"),
+    ({"findings": [Finding("risk", "a:1", "it is odd", STOPS_ALL)]}, "The storage cannot be used", "no risk"),
+    ({"missing": None}, "The workers could not be read", "None. Only apps"),
+    ({"missing": {"w:1": 1}}, "Worker w:1 has ended", "None. Only apps"),
+    ({"letters": None}, "The dead letters could not be read", "All is well"),
+    ({"rows": [], "current": False}, "Topics and groups could not be read", "No group yet"),
+    ({"rows": [], "current": False}, "Topics and groups could not be read", "groups 0"),
+    ({"missing": None}, "The workers could not be read", "workers 0"),
+    ({"rows": [ROW | {"lag": None, "lag_s": None, "error": "no"}]}, "The lag of group billing cannot be read", "Every"),
+    ({"rows": [ROW | {"lag": 5, "lag_s": 7_200.0}]}, "Group billing is behind", "Every group"),
+    ({"masters": [Master("a:1", True, limit=9, share=0.97, memory_level=2)]}, "Redis at a:1 is full", "All is well"),
+]
+"""What the page reads, its headline, and what it must not say below."""
+
+
+def test_no_part_of_the_page_contradicts_its_headline(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.run(lambda connection: connection.engine.topics.create("orders", 1))
+    wait_until(lambda: "orders" in site.text("/"))
+    read = dict(WELL)
+
+    def reader(name: str) -> Any:
+        async def returned(*_: Any) -> Any:
+            return read[name]
+
+        return returned
+
+    monkeypatch.setattr(Checkup, "newest", reader("findings"))
+    for function, name in {"refresh_workers": "missing", "new_letters": "letters", "read_masters": "masters"}.items():
+        monkeypatch.setattr(overview, function, reader(name))
+    monkeypatch.setattr(History, "lag_rows", property(lambda _: read["rows"]))
+    monkeypatch.setattr(History, "is_current", property(lambda _: read["current"]))
+    for changed, headline, untrue in CASES:
+        read.update(WELL | changed)
+        page = site.get("/").text
+        assert re.sub("<[^>]+>", "", re.findall("<h1>(.*)</h1>", page)[0]) == headline
+        assert untrue not in site.text("/"), headline
+        marks = re.findall(r'class="[^"]*\b(bad|warn)\b', page)
+        assert not marks or f'class="headline {min(marks)}"' in page, headline
+    template = (HERE / "templates" / "overview.html").read_text()
+    assert not re.findall(r"\b(bad|warn)\b", template), "only the verdict may mark something"
+
+
+async def test_findings_from_before_a_change_or_from_long_ago_are_not_shown(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checkup, "PAUSE_S", 0)
+    now_s = 0.0
+    checks = Checkup(Settings(storage_url=valkey.url), lambda: now_s)
+    async with running(checks.run):
+        found = await checks.newest("well", 60)
+        assert isinstance(found, list)
+        assert await checks.newest("well", 0) == found
+        assert await checks.newest("a worker has ended", 0) is None
+        assert await checks.newest("a worker has ended", 60) == found
+        now_s += 3_600
+        assert await checks.newest("a worker has ended", 0) is None
+
+
+def test_a_team_learns_that_the_cluster_has_a_fault_but_not_where() -> None:
+    with Server() as server, running_console(server.url, secret="s", acls=True) as site:
+        wait_until(lambda: "Only the operator of the cluster sees its risks" in as_alice(site, "GET", "/").text)
+        with paused(server):
+            page = as_alice(site, "GET", "/").text
+        assert "<h1>The cluster has a fault</h1>" in page
+        assert server.address not in page
+
+
+def test_an_expired_certificate_is_a_problem() -> None:
+    now_s = time.time()
+    ends = ending_certificates({"a:9092": now_s - 1, "b:9092": now_s + 86_500, "c:9092": now_s + 86_400 * 90})
+    found = problems([], None, [], [], certificates=ends)
+    assert [(each.level, each.sentence) for each in found] == [
+        ("bad", "The certificate of worker a:9092 has expired"),
+        ("warn", "The certificate of worker b:9092 expires in 1 d 0 h"),
+    ]
+
+
+def test_lost_data_are_a_problem_while_they_are_lost() -> None:
+    [problem] = problems([Master("a:1", replies=True)], None, [], [], lost=True)
+    assert (problem.level, problem.fix) == ("bad", "redbroker tier recover")
+
+
+def test_the_page_opens_while_redis_hangs_and_names_the_server() -> None:
+    with Server() as server, running_console(server.url) as site:
+        assert "does not reply" not in site.text("/")
+        with paused(server):
+            began_s = time.monotonic()
+            assert f"Redis at {server.address} does not reply" in site.text("/")
+            assert time.monotonic() - began_s < 4
+        wait_until(lambda: "does not reply" not in site.text("/"))
+
+
+def test_the_checks_of_doctor_appear_with_the_command_that_fixes_them(site: Site) -> None:
+    wait_until(lambda: "CONFIG SET appendonly yes" in site.text("/"))
+    assert "The checks still run" not in site.text("/")
+
+
+def test_a_newcomer_copies_the_commands_and_sees_the_topic_appear(site: Site, tab: Any, tmp_path: Path) -> None:
+    tab.goto("/")
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    commands = tab.locator("#first-topic").inner_text()
+    (tmp_path / "app.py").write_text(tab.locator("#first-app").inner_text())
+    shown = subprocess.run(["sh", "-ec", commands], env=environment, capture_output=True, text=True, check=True)
+    assert "hello" in shown.stdout
+    tab.get_by_role("link", name="greetings").wait_for()  # without a reload
+    with subprocess.Popen([sys.executable, "-u", tmp_path / "app.py"], stdout=subprocess.PIPE, text=True) as app:
+        assert app.stdout is not None
+        assert app.stdout.readline() == "b'hello'\n"
+        app.kill()
+
+
+async def test_a_console_that_starts_later_learns_from_a_worker_that_redis_was_emptied(valkey: Server) -> None:
+    async with Engine.open(Settings(storage_url=valkey.url, worker_timeout_ms=3_600_000)) as engine:
+        await engine.topics.create("orders", 1)
+        await engine.topics.reload()
+        await engine.workers.register("w", 1)
+        valkey.command("FLUSHALL")
+        await engine.topics.reload()
+        await engine.workers.refresh()
+        with running_console(valkey.url) as site:
+            await until(lambda: "<h1>Redis was emptied</h1>" in site.get("/").text)
+
+
+def test_workers_are_unknown_while_their_heartbeats_cannot_be_stored_and_just_afterwards(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(overview, "WAIT_S", 30)  # a page that gives up does not see that Redis rejects writes
+    with Server() as server, running_console(server.url, worker_timeout_ms=3_600_000) as site:
+        kill_a_worker(site, server)
+        wait_until(lambda: "workers 2 of 3" in site.text("/"))  # it has figures only when it has seen the topic
+        for node_id in (0, 1):
+            server.command("ZADD", KEYS.beats, 1, node_id)
+        with running_console(server.url, secret="s") as of_worker:
+            assert "The workers could not be read" in as_alice(of_worker, "GET", "/").text
+        for replicas in (1, 0):
+            server.command("CONFIG", "SET", "min-replicas-to-write", replicas)
+            text = site.text("/")
+            assert "workers unknown" in text
+            assert not re.search("None. Only|Worker w:. has ended", text)
+
+
+def test_the_checks_run_again_if_a_master_has_another_fault(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    masters = [Master("a:1", True, rejects="memory")]
+    states: list[object] = []
+    monkeypatch.setattr(overview, "read_masters", lambda _: asyncio.sleep(0, masters))
+    monkeypatch.setattr(Checkup, "newest", lambda _, state, __: asyncio.sleep(0, states.append(state)))
+    site.text("/")
+    masters[0] = Master("a:1", True, rejects="replicas")
+    site.text("/")
+    assert states[0] != states[1]

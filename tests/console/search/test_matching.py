@@ -1,0 +1,67 @@
+"""A search misses no record: whatever matches a field also stops `find` in the bytes of its batch."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from redbroker.base.errors import UsageError
+from redbroker.console.search.matching import EVERYTHING, pattern
+from redbroker.wire.record_set import Record, join_records
+
+RECORD = Record(0, 1000, "Zoë".encode(), b'{"code": "A-17",\n "n": 5}', [("trace", b"\xff\x00id"), ("empty", None)])
+
+
+@pytest.mark.parametrize(
+    ("words", "kind", "ignore_case", "matches"),
+    [
+        ("a-17", "text", True, True),
+        ("a-17", "text", False, False),
+        ("ZOË", "text", True, True),
+        ("TRACE", "text", True, True),
+        ("A.17", "text", True, False),
+        ("Zoë", "key", False, True),
+        ("Zo", "key", False, False),
+        (r"^\{.*\}$", "regex", False, True),
+        (r"^zo.$", "regex", True, True),
+        (r"\bcode\b", "regex", False, True),
+        (r"\bcod\b", "regex", False, False),
+        (r"[$^]|^id", "regex", False, False),
+        (r"\Q^\E|n\": 5", "regex", False, True),
+        (r".*17.*", "regex", False, True),
+        ("", "text", True, True),
+    ],
+)
+def test_what_matches_is_also_found_in_the_bytes(words: str, kind: str, ignore_case: bool, matches: bool) -> None:
+    found = pattern(words, kind, ignore_case=ignore_case)
+    assert found.matches(RECORD) == matches
+    if matches:
+        payload = bytes(join_records([RECORD], 0)[0])
+        assert 0 <= found.find(payload, 0) < len(payload)
+
+
+def test_find_returns_minus_one_at_the_end() -> None:
+    assert EVERYTHING.find(b"abc", 3) == -1
+
+
+def test_wrong_words_are_explained() -> None:
+    with pytest.raises(UsageError, match=r"not a regular expression: missing \): a\("):
+        pattern("a(", "regex")
+    with pytest.raises(UsageError, match="by = name is unknown"):
+        pattern("a", "name")
+    with pytest.raises(UsageError, match=r"longer than 1,000"):
+        pattern("a" * 1001)
+
+
+def test_an_expression_that_would_block_the_console_is_rejected() -> None:
+    letters = bytes(random.Random(1).choices(b"ab", k=1_000_000))
+    for slow in ("a[ab]{900}c", "[ab]*a[ab]{990}c"):
+        with pytest.raises(UsageError, match="too slow; fix: use"):
+            pattern(slow, "regex").find(letters, 0)
+    with pytest.raises(UsageError, match="too slow"):
+        pattern(".{0,900}b|.{0,900}c|.{0,900}d", "regex")
+    for fast in (r'"(name|id)": *"[^"]{1,80}"', r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", r"a[ab]*c"):
+        assert pattern(fast, "regex").find(letters, 0) == -1
+    across_slices = b"x" * 3_000 + b"a" * 900 + b"c"
+    assert pattern("a[ab]{850}c", "regex").find(across_slices, 0) >= 3_000

@@ -1,0 +1,47 @@
+"""Mistakes in the PEM files for connections to Redis and of voters."""
+
+from __future__ import annotations
+
+import ssl
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives import serialization as pem
+
+from redbroker.settings.config import SettingsError
+from redbroker.settings.pem import check_key, client_context, load_own, read_certificates
+from tests.support.certificates import Authority
+
+
+def test_mistakes_name_the_setting_and_the_cause(tmp_path: Path) -> None:
+    """OpenSSL would ask for the passphrase, and a worker would wait for it."""
+    authority, files = Authority(tmp_path), {}
+    own, other = authority.issue("client"), authority.issue("other")
+    key = pem.load_pem_private_key(own.key.read_bytes(), None)
+    secret = pem.BestAvailableEncryption(b"secret")
+    for name, content in {
+        "new": key.private_bytes(pem.Encoding.PEM, pem.PrivateFormat.PKCS8, secret),
+        "old": key.private_bytes(pem.Encoding.PEM, pem.PrivateFormat.TraditionalOpenSSL, secret),
+        "mark": b"\xef\xbb\xbf" + own.both.read_bytes(),
+        "utf16": own.both.read_text().encode("utf-16"),
+    }.items():
+        files[name] = tmp_path / name
+        files[name].write_bytes(content)
+    for cert, key_file, sentence in (
+        (own.cert, files["new"], "storage_tls_key_file: the private key in .*new is encrypted; fix: decrypt it"),
+        (own.cert, files["old"], "storage_tls_key_file: the private key in .*old is encrypted; fix: decrypt it"),
+        (own.cert, None, "has no valid private key in PEM format; fix: name its file with storage_tls_key_file"),
+        (own.cert, tmp_path / "none", "storage_tls_key_file: .*none cannot be read: No such file"),
+        (own.cert, other.key, "does not belong to the certificate in storage_tls_cert_file"),
+        (own.key, own.key, "storage_tls_cert_file: .* has no valid certificate"),
+        (files["utf16"], None, "storage_tls_cert_file: .*utf16 is UTF-16, which TLS cannot read; fix: save it as"),
+        (own.cert, files["utf16"], "storage_tls_key_file: .*utf16 is UTF-16"),
+        (own.cert, Path(own.key.read_text()), "storage_tls_key_file has the content of a file; fix: "),
+    ):
+        with pytest.raises(SettingsError, match=sentence):
+            load_own(ssl.create_default_context(), "storage_", cert, key_file)
+    load_own(ssl.create_default_context(), "storage_", files["mark"], None)
+    check_key(read_certificates("tls_cert_file", files["mark"])[0], files["mark"], "tls_cert_file")
+    client_context("storage_tls_ca_file", files["mark"])
+    with pytest.raises(SettingsError, match=r"storage_tls_ca_file: .*client.key has no valid certificate"):
+        client_context("storage_tls_ca_file", own.key)
