@@ -76,6 +76,78 @@ def test_only_one_package_imports_redis_libraries(path: Path) -> None:
         assert not REDIS & set(re.findall(r"^ *(?:import|from(?= \S+ import )) (\w+)", path.read_text(), re.M))
 
 
+INTERNALS = {
+    "redbroker/app/calls/django_connections.py": "django",
+    "redbroker/app/calls/log_fields.py": "logging",
+    "redbroker/base/python_internals.py": "asyncio, atexit, concurrent.futures",
+    "redbroker/broker/http/server.py": "uvicorn",
+    "redbroker/engine/memory/server.py": "fakeredis",
+}
+"""The one module that may use what a library does not publish. Its tests fail if the library changes that."""
+PRIVATE = re.compile(r"_[a-zA-Z]\w*")
+DOCUMENTED = {"_asdict", "_exit", "_fields", "_make", "_replace"}
+
+
+def names_defined(tree: ast.Module) -> set[str]:
+    """Functions, classes, variables, and the attributes that classes set on themselves."""
+    names = set()
+    for node in ast.walk(tree):
+        match node:
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name) | ast.Name(name, ast.Store()):
+                names.add(name)
+            case ast.Attribute(ast.Name("self" | "cls"), name, ast.Store()):
+                names.add(name)
+    return names
+
+
+def private_names_of_others(tree: ast.Module, ours: set[str]) -> set[str]:
+    """Private names that are imported from a library, follow one of its names, or are not defined by us."""
+    found, foreign = set(), set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            for each in node.names:
+                if (path := f"{getattr(node, 'module', '')}.{each.name}".strip(".").split("."))[0] != "redbroker":
+                    found.update(path)
+                    foreign.add(each.asname or each.name.partition(".")[0])
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(owner, name) | ast.Call(
+                ast.Name("getattr" | "hasattr" | "setattr" | "delattr"), [owner, ast.Constant(str(name)), *_]
+            ) if name.startswith("_") and (name not in ours or ast.unparse(owner).partition(".")[0] in foreign):
+                found.add(name)
+            case ast.Call(ast.Name("library" | "import_module") | ast.Attribute(), [ast.Constant(str(name))]) if (
+                re.fullmatch(r"\w+(\.\w+)+", name)
+            ):
+                found.update(name.split("."))
+    return {name for name in found - DOCUMENTED if PRIVATE.fullmatch(name)}
+
+
+def test_only_one_module_uses_the_private_names_of_a_library() -> None:
+    trees = {ids(path): parsed(path) for path in MODULES if ids(path).startswith("redbroker/")}
+    others = {name: tree for name, tree in trees.items() if name not in INTERNALS}
+    ours = set().union(*map(names_defined, others.values()))
+    assert trees.keys() >= INTERNALS.keys()
+    assert not {name: found for name, tree in others.items() if (found := private_names_of_others(tree, ours))}
+    for library in ("fakeredis", "uvicorn"):  # also their names without an underscore are mostly not documented
+        users = [name for name in trees if re.search(rf"^ *(import|from) {library}\b", (ROOT / name).read_text(), re.M)]
+        assert [INTERNALS.get(name) for name in users] == [library]
+
+
+def test_the_rule_finds_each_way_to_use_a_private_name() -> None:
+    wrong = [
+        "import atexit; atexit._clear()",
+        "from asyncio import events as e; e.policy._clear",
+        "from fastavro._read_py import read",
+        "from fastavro import _read_py",
+        "import anyio._backends",
+        "library('fastavro._read_py')",
+        "loop._ready",
+        "getattr(loop, '_ready', None)",
+    ]
+    assert not [text for text in wrong if not private_names_of_others(ast.parse(text), {"_clear"})]
+    assert not private_names_of_others(ast.parse("import os; os._exit(0); os.__name__; other._clear()"), {"_clear"})
+
+
 PLAIN_WORDS = {
     r"(tells?|told|telling)": "return, report, raise, show",
     r"hear[sd]?": "receive, read, get",

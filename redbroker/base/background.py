@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Coroutine
 from typing import Any, TypeVar
 
-__all__ = ["Tasks", "first_of", "shielded", "stop"]
+__all__ = ["Tasks", "first_of", "running_loop", "shielded", "stop"]
 
 T = TypeVar("T")
 
@@ -37,6 +37,14 @@ class Tasks(set[asyncio.Task[Any]]):
     async def stop(self) -> None:
         """Cancel all, and wait for their end."""
         await stop(*self)
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """The event loop that runs in this thread, if one does."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
 
 
 async def stop(*tasks: asyncio.Future[Any] | None) -> None:

@@ -14,7 +14,6 @@ The fields are computed only if something is logged.
 
 from __future__ import annotations
 
-import asyncio
 import copy
 import functools
 import logging
@@ -23,6 +22,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from redbroker.app.retries import history_of, origin_of
+from redbroker.base.background import running_loop
 
 if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
@@ -72,7 +72,7 @@ def log_fields() -> dict[str, Any]:
     if current is None:
         return {}
     # A task can work for many records after the handler that has started it. A thread runs on after `timeout_s`.
-    if current.has_ended and asyncio._get_running_loop() is not None:
+    if current.has_ended and running_loop() is not None:
         return {}
     return current.describe(*current.arguments)
 

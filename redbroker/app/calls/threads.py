@@ -19,6 +19,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
+from redbroker.base.python_internals import lacks_executor
 from redbroker.client.errors import as_exception
 
 __all__ = ["TEST_THREAD", "Threads", "keep_context"]
@@ -43,7 +44,7 @@ def keep_context(loop: asyncio.AbstractEventLoop) -> None:
 
     An executor that the program has set stays.
     """
-    if getattr(loop, "_default_executor", loop) is None:
+    if lacks_executor(loop):
         loop.set_default_executor(ContextExecutor(thread_name_prefix="asyncio"))
 
 

@@ -21,6 +21,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from redbroker.app.streams.metrics import stream_metrics
+from redbroker.base.background import running_loop
 
 __all__ = ["AppMetrics"]
 
@@ -76,7 +77,7 @@ class AppMetrics(Collector):
         loop = self._app.loop
         if loop is None:
             return None
-        if asyncio._get_running_loop() is loop:
+        if running_loop() is loop:
             return self._values()
         reading = self._read_in_loop()
         try:

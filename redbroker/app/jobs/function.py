@@ -16,7 +16,7 @@ from redbroker.app.jobs.blocking_queue import AsyncQueue, BlockingQueue, SendOpt
 from redbroker.app.jobs.job import Job
 from redbroker.app.jobs.sent_job import BlockingSentJob, JobApp, SentJob
 from redbroker.app.jobs.signature import Signature
-from redbroker.app.sending.handler_call import returns_coroutine
+from redbroker.base.python_internals import returns_coroutine
 from redbroker.client.types import ConsumerRecord
 
 __all__ = ["BlockingFunction", "FunctionQueue", "FunctionSender", "JobFunction"]

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import sys
 import threading
 import time
 import weakref
@@ -24,6 +23,7 @@ from typing import Any, Literal, Protocol, TypeVar
 
 from redbroker.base.background import Tasks, stop
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.python_internals import forget_pool_thread
 from redbroker.client import blocking
 from redbroker.client.forks import after_fork, check_fork
 
@@ -337,11 +337,7 @@ APPS: weakref.WeakSet[AppLoop] = weakref.WeakSet()
 
 @after_fork
 def _after_fork() -> None:
-    """Reset all apps in the child process.
-
-    If a thread of a pool has forked it, Python would try to join this thread at the end, and exit with status 1.
-    """
+    """Reset all apps in the child process."""
     for each in list(APPS):
         each.after_fork()
-    pools: Any = sys.modules.get("concurrent.futures.thread")
-    getattr(pools, "_threads_queues", {}).pop(threading.current_thread(), None)
+    forget_pool_thread()

@@ -13,16 +13,18 @@ import asyncio
 import functools
 import inspect
 import os
-import sys
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+
+from redbroker.base.background import running_loop
+from redbroker.base.python_internals import returns_coroutine
 
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop, LoopedApp
     from redbroker.app.sending.outbox import Results
 
-__all__ = ["CURRENT", "HandlerCall", "returns_coroutine", "sends"]
+__all__ = ["CURRENT", "HandlerCall", "sends"]
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -114,19 +116,11 @@ def sends(
         call = CURRENT.get()
         if call is not None:
             return call.add(app, functools.partial(method, self, *args, **kwargs))
-        if calls.loop is asyncio._get_running_loop():
+        if calls.loop is running_loop():
             return method(self, *args, **kwargs)
         return calls.run_async(functools.partial(method, self, *args, **kwargs))
 
     return returns_coroutine(send)
-
-
-def returns_coroutine(function: T) -> T:
-    """Mark a function as async, so that `unittest.mock` and frameworks await it."""
-    if sys.version_info >= (3, 12):
-        return inspect.markcoroutinefunction(function)
-    function._is_coroutine = asyncio.coroutines._is_coroutine  # type: ignore[attr-defined]
-    return function
 
 
 def _after_fork() -> None:

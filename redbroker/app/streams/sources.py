@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
@@ -16,6 +15,7 @@ from redbroker.app.streams.distant_stores import DistantStores
 from redbroker.app.streams.failures import check_failures
 from redbroker.app.typed_topic import TypedTopic
 from redbroker.app.values.encoding import undeclared_serdes
+from redbroker.base.background import running_loop
 from redbroker.client.connection import Connection
 from redbroker.settings.config import SettingsError
 from redbroker.streams.durations import in_ms
@@ -189,7 +189,7 @@ class StreamSources(ABC):
         engine = self.connection.engine
         if self._stores is None or self._stores.engine is not engine:
             self._stores = Stores(engine, self.application_id, self.topology)
-        if self.calls.loop in (None, asyncio._get_running_loop()):
+        if self.calls.loop in (None, running_loop()):
             return self._stores
         return DistantStores(self._stores, self.calls)
 

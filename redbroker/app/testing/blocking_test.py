@@ -11,7 +11,6 @@ The app's event loop runs in another thread. Plain functions run in the thread o
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import contextvars
 import functools
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from anyio.from_thread import start_blocking_portal
 
 from redbroker.app.calls.threads import TEST_THREAD
+from redbroker.base.background import running_loop
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.function import JobFunction
@@ -58,7 +58,7 @@ class BlockingAppTest:
 
     def __init__(self, test: AsyncTest, runners: Callable[[], Sequence[Runner]]) -> None:
         """Start the app."""
-        if asyncio._get_running_loop() is not None:
+        if running_loop() is not None:
             raise RuntimeError("This would block the event loop of the test. Fix: `async with app.test() as t`.")
         self._test, self._runners = test, runners
         self.clock, self.failures = test.clock, test.failures

@@ -1,4 +1,4 @@
-"""The HTTP server of one worker: metrics and health probes. Only a worker with an `http_port` imports this module.
+"""The HTTP server of one worker: metrics and health probes. A worker without an `http_port` does not import it.
 
 /livez     200 if the event loop runs. It ignores Redis, because restarting a worker does not repair Redis.
 /readyz    200 if the worker accepts clients, 503 while it starts or drains
@@ -7,6 +7,8 @@
 /          all other paths: the console (redbroker/console/), if its setting is not `off`
 
 Everything but /livez and /readyz is behind a login (login.py, console_login.py).
+
+Only this module imports uvicorn, because it uses parts that uvicorn does not document.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import asyncio
 import contextlib
 import functools
 import logging
+import math
 import socket
 import ssl
 from collections import Counter
@@ -41,7 +44,7 @@ if TYPE_CHECKING:
 
     from redbroker.broker.request_context import Broker
 
-__all__ = ["HttpServer"]
+__all__ = ["HttpServer", "Uvicorn"]
 
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 CONNECTION_S_MAX = 30
@@ -51,8 +54,6 @@ CONNECTIONS_MAX = 1_000
 files nor block others."""
 RECEIVED = memoryview(bytearray(16_384))
 """Decrypted bytes. They are copied at once, so all connections share this buffer."""
-
-logging.getLogger("uvicorn.error").setLevel(logging.ERROR)  # it warns of each malformed request
 
 Health = Callable[[], dict[str, Any]]
 """Returns the details for /healthz. `accepting` is True if the worker accepts clients."""
@@ -126,8 +127,40 @@ class HttpConnection(H11Protocol):
         self.data_received(bytes(RECEIVED[:nbytes]))
 
 
-class HttpServer(uvicorn.Server):
-    """uvicorn in the event loop of the worker. The worker handles signals itself.
+class Uvicorn(uvicorn.Server):
+    """uvicorn without signal handlers. It stops `idle_s` seconds after the last request."""
+
+    def __init__(self, app: ASGIApp, *headers: tuple[str, str], idle_s: float = math.inf) -> None:
+        logging.getLogger("uvicorn.error").setLevel(logging.ERROR)  # it warns of each malformed request
+        config = uvicorn.Config(
+            app,
+            ws="none",
+            log_config=None,
+            access_log=False,
+            lifespan="off",
+            proxy_headers=False,  # the log must contain the real address of a failed login
+            headers=list(headers),
+            timeout_graceful_shutdown=1,
+        )
+        config.load()  # it imports the protocols
+        super().__init__(config)
+        self._idle_s, self._requests, self._quiet_s = idle_s, 0, 0.0
+
+    @contextlib.contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        """Do not change the signal handlers."""
+        yield
+
+    async def on_tick(self, counter: int) -> bool:
+        """Return True to stop. uvicorn calls this ten times per second."""
+        requests = self.server_state.total_requests
+        self._quiet_s = 0.0 if requests != self._requests else self._quiet_s + 0.1
+        self._requests = requests
+        return await super().on_tick(counter) or self._quiet_s > self._idle_s
+
+
+class HttpServer(Uvicorn):
+    """uvicorn in the event loop of the worker.
 
     The constructor opens the port and raises OSError if it is in use. uvicorn would end the process. It raises
     SettingsError if the login cannot work.
@@ -145,18 +178,7 @@ class HttpServer(uvicorn.Server):
         self._tls = tls
         self._handshakes = Handshakes(broker.metrics, broker.audit, lambda host: CONNECTIONS_MAX)
         self._socket = listening_socket(settings.http_host, settings.http_port or 0)
-        super().__init__(
-            uvicorn.Config(
-                self.login,
-                ws="none",
-                log_config=None,
-                access_log=False,
-                lifespan="off",
-                proxy_headers=False,  # the log must contain the real address of a failed login
-                headers=[("Connection", "close")],
-                timeout_graceful_shutdown=1,
-            )
-        )
+        super().__init__(self.login, ("Connection", "close"))
 
     async def run_here(self) -> None:
         """Serve until `should_exit` is set."""
@@ -168,11 +190,6 @@ class HttpServer(uvicorn.Server):
         for server in self.servers:  # the event loop must forget the socket before it is closed
             server.close()
         self._socket.close()
-
-    @contextlib.contextmanager
-    def capture_signals(self) -> Iterator[None]:
-        """Do not change the signal handlers."""
-        yield
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Start listening, and set `listening`."""

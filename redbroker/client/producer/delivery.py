@@ -18,13 +18,14 @@ from itertools import count, repeat
 from typing import Any
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.python_internals import LikeFuture
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.types import EncodedHeaders, Sent
 
 __all__ = ["WHOLE_BATCH", "BatchResult", "Delivery"]
 
 
-class Delivery(tuple["BatchResult", int]):
+class Delivery(tuple["BatchResult", int], LikeFuture):
     """The delivery of one record: `await` it for a `Sent`, or a `DeliveryError` that carries the record.
 
         delivery = producer.send_nowait("orders", b"1 x tea")
@@ -37,8 +38,6 @@ class Delivery(tuple["BatchResult", int]):
     """
 
     __slots__ = ()
-
-    _asyncio_future_blocking = False  # asyncio treats an object with this attribute as a future
 
     def __await__(self) -> Generator[Any, None, Sent]:
         """Wait until the record is stored or has failed."""
@@ -81,7 +80,8 @@ class Delivery(tuple["BatchResult", int]):
         """Why the record failed; None if it is stored. Raises CancelledError, or InvalidStateError if not done."""
         result, index = self
         if index in result.cancelled:
-            raise self._make_cancelled_error()
+            message = result.cancelled[index]
+            raise asyncio.CancelledError() if message is None else asyncio.CancelledError(message)
         if not result.done:
             raise asyncio.InvalidStateError("The record is neither stored nor has it failed.")
         return result.error(index)
@@ -103,17 +103,6 @@ class Delivery(tuple["BatchResult", int]):
     def get_loop(self) -> asyncio.AbstractEventLoop:
         """The producer's event loop."""
         return self[0].loop
-
-    @property
-    def _cancel_message(self) -> Any:
-        """The argument of `cancel`; asyncio reads it."""
-        result, index = self
-        return result.cancelled.get(index)
-
-    def _make_cancelled_error(self) -> asyncio.CancelledError:
-        """asyncio calls this method of a cancelled future."""
-        message = self._cancel_message
-        return asyncio.CancelledError() if message is None else asyncio.CancelledError(message)
 
     def __repr__(self) -> str:
         result, index = self

@@ -6,16 +6,16 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
 import anyio
-import uvicorn
 from starlette.responses import PlainTextResponse
 
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.broker.audit import Audit
+from redbroker.broker.http.server import Uvicorn
 from redbroker.client.connection import Connection
 from redbroker.console.access import Access
 from redbroker.console.app import application
@@ -38,28 +38,6 @@ OPEN_S = 10.0
 RETRY_S = 2.0
 
 log = logging.getLogger(logger_name(__name__))
-logging.getLogger("uvicorn.error").setLevel(logging.ERROR)  # it warns of each malformed request
-
-
-class Server(uvicorn.Server):
-    """uvicorn without signal handlers. It stops `idle_s` seconds after the last request."""
-
-    def __init__(self, config: uvicorn.Config, idle_s: float) -> None:
-        super().__init__(config)
-        self._idle_s, self._requests, self._quiet_s = idle_s, 0, 0.0
-
-    @contextlib.contextmanager
-    def capture_signals(self) -> Iterator[None]:
-        """Do not change the signal handlers."""
-        yield
-
-    async def on_tick(self, counter: int) -> bool:
-        """Return True to stop. uvicorn calls this ten times per second."""
-        requests = self.server_state.total_requests
-        self._quiet_s = 0.0 if requests != self._requests else self._quiet_s + 0.1
-        self._requests = requests
-        return await super().on_tick(counter) or self._quiet_s > self._idle_s
-
 
 CLOSED = (
     "The console cannot use the storage yet. This page tries again. If this lasts, the log of the worker has the"
@@ -114,11 +92,7 @@ async def serve(
 
 async def run(listener: socket.socket, app: ASGIApp, idle_s: float) -> None:
     """Handle requests until no one has come for `idle_s`."""
-    config = uvicorn.Config(
-        app, ws="none", log_config=None, access_log=False, lifespan="off", proxy_headers=False,
-        timeout_graceful_shutdown=1,
-    )  # fmt: skip
-    await Server(config, idle_s).serve([listener])
+    await Uvicorn(app, idle_s=idle_s).serve([listener])
 
 
 @contextlib.asynccontextmanager

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ast
 from pathlib import Path
 
+import django
 import pytest
 
 from tests.support.programs import run_program
@@ -43,6 +45,13 @@ async def main():
 
 asyncio.run(main())
 """
+
+
+def test_django_keeps_its_pools_where_a_fork_removes_them() -> None:
+    """Django's module for PostgreSQL cannot be imported without a driver, so this reads it."""
+    source = ast.parse((Path(django.__file__).parent / "db/backends/postgresql/base.py").read_text())
+    [wrapper] = [each for each in source.body if isinstance(each, ast.ClassDef) and each.name == "DatabaseWrapper"]
+    assert "_connection_pools = {}" in map(ast.unparse, wrapper.body)
 
 
 @pytest.mark.parametrize("kind", ["plain", "async"])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import contextvars
 import logging
@@ -19,6 +18,7 @@ from redbroker.app.calls.processes.inherited import flush_output
 from redbroker.app.calls.processes.messages import encode, read
 from redbroker.app.calls.processes.progress import Progress
 from redbroker.base.earlier_names import logger_name
+from redbroker.base.python_internals import run_exit_functions
 from redbroker.client.blocking import close_all
 from redbroker.client.errors import as_exception
 from redbroker.client.tracing import opentelemetry
@@ -92,7 +92,7 @@ def _memory_bytes() -> int:
 
 def _finish() -> None:
     """Do what the end of a program does. Functions of `atexit` run only if this process has registered them."""
-    atexit._run_exitfuncs()
+    run_exit_functions()
     close_all()
     if (api := opentelemetry()) is not None:
         getattr(api.trace.get_tracer_provider(), "force_flush", lambda: None)()

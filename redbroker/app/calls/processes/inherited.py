@@ -6,7 +6,6 @@ Nothing is closed in the usual way. That would send a last message through a con
 from __future__ import annotations
 
 import asyncio
-import atexit
 import contextlib
 import gc
 import io
@@ -16,6 +15,7 @@ import stat
 import sys
 
 from redbroker.app.calls.django_connections import forget_connections
+from redbroker.base.python_internals import forget_exit_functions, forget_running_loop
 from redbroker.client.blocking import BEFORE_FORK
 from redbroker.client.connection import Connection
 
@@ -25,10 +25,10 @@ __all__ = ["flush_output", "leave_app"]
 def leave_app(own: socket.socket) -> None:
     """Call this first in the template. `own` is the only connection that stays."""
     gc.freeze()  # no object of the app is deleted here, and the processes continue to share its memory
-    asyncio._set_running_loop(None)
+    forget_running_loop()
     asyncio.set_event_loop(None)
     sys.set_asyncgen_hooks(None, None)
-    atexit._clear()
+    forget_exit_functions()
     _disconnect(own)
     Connection.logs_risks = False  # the app logs them; each child that sends would repeat it
     BEFORE_FORK.append(forget_connections())

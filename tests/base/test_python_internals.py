@@ -1,0 +1,99 @@
+"""Each private name of Python still does what RedBroker uses it for."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from typing import Any
+from unittest.mock import AsyncMock, create_autospec
+
+import pytest
+
+from redbroker.base.background import running_loop
+from redbroker.base.python_internals import LikeFuture, forget_running_loop, lacks_executor, returns_coroutine
+
+
+class Imitation(LikeFuture):
+    """Has only the public methods of a future."""
+
+    def __init__(self) -> None:
+        self.real = asyncio.get_running_loop().create_future()
+
+    def add_done_callback(self, call: Any, **_: Any) -> None:
+        self.real.add_done_callback(lambda _: call(self))
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self.real, name)
+
+
+async def test_asyncio_accepts_an_imitation_of_a_future() -> None:
+    done, cancelled = Imitation(), Imitation()
+    done.set_result(1)
+    cancelled.cancel("why")
+    result, error = await asyncio.gather(done, cancelled, return_exceptions=True)
+    assert (result, type(error), error.args) == (1, asyncio.CancelledError, ("why",))
+    with pytest.raises(asyncio.CancelledError, match="why"):
+        await asyncio.gather(cancelled)
+
+
+def test_the_mock_of_a_marked_function_is_async() -> None:
+    class Service:
+        @returns_coroutine
+        def send(self) -> None: ...
+
+    assert isinstance(create_autospec(Service)().send, AsyncMock)
+
+
+def test_an_event_loop_has_no_executor_until_it_needs_one() -> None:
+    async def before_and_after() -> tuple[bool, bool]:
+        loop = asyncio.get_running_loop()
+        before = lacks_executor(loop)
+        await asyncio.to_thread(int)
+        return before, lacks_executor(loop)
+
+    assert asyncio.run(before_and_after()) == (True, False)
+
+
+def test_no_event_loop_runs_after_it_is_forgotten() -> None:
+    loop = asyncio.new_event_loop()
+    seen: list[object] = []
+    for step in (lambda: seen.append(running_loop()), forget_running_loop, lambda: seen.append(running_loop())):
+        loop.call_soon(step)
+    loop.call_soon(loop.stop)
+    loop.run_forever()
+    loop.close()
+    assert seen == [loop, None]
+
+
+def output_of(program: str) -> str:
+    program = f"from redbroker.base.python_internals import *\n{program}"
+    return subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60).stdout
+
+
+def test_only_later_exit_functions_run() -> None:
+    program = """
+import atexit, os
+atexit.register(print, "parent", flush=True)
+forget_exit_functions()
+atexit.register(print, "child", flush=True)
+run_exit_functions()
+os._exit(0)
+"""
+    assert output_of(program) == "child\n"
+
+
+def test_a_fork_of_the_thread_of_a_pool_exits_normally() -> None:
+    program = """
+import concurrent.futures, multiprocessing, time
+def fork():
+    time.sleep(0.1)  # until the pool has noted its thread
+    child = multiprocessing.get_context("fork").Process(target=forget_pool_thread)
+    child.start()
+    child.join()
+    return child.exitcode
+print(concurrent.futures.ThreadPoolExecutor().submit(fork).result())
+"""
+    assert output_of(program) == "0\n"
