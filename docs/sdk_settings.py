@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 from collections.abc import Iterable
 from typing import Any
@@ -11,6 +12,7 @@ from redbroker.client.config import STORAGE_SETTINGS, ClientConfig
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.settings.config import Settings
+from redbroker.settings.fields import time_unit_of
 
 STORAGE = [name for name in Settings.model_fields if name in STORAGE_SETTINGS]
 PRODUCER, CONSUMER, STREAMS = (
@@ -29,7 +31,7 @@ def page() -> str:
             "",
             "`Producer`, `Consumer` and `Admin` accept these settings as keyword arguments, or as a mapping with",
             'Kafka\'s names: `linger_ms=5` is the same as `{"linger.ms": 5}`. "Other names" are names that Kafka',
-            "clients use for the same setting.",
+            'clients use for the same setting. A [duration](sdk.md#durations) can also be `"5ms"` or a `timedelta`.',
             "",
             "`RedBroker` accepts the settings for its producer and its consumers. `topic.subscribe` accepts consumer",
             "settings for one subscription. Both set these themselves:",
@@ -97,6 +99,7 @@ def module() -> str:
             "from pathlib import Path",
             "from typing import Any, Literal, TypedDict",
             "",
+            "from redbroker.base.durations import Span",
             "from redbroker.client.types import Partitioner",
             "",
             *typed("ClientSettings", "TypedDict", "Settings of every client.", ClientConfig, ClientConfig.model_fields),
@@ -132,6 +135,7 @@ def typed(name: str, bases: str, sentence: str, model: Any, names: Iterable[str]
     lines = ["", f"class {name}({bases}, total=False):", f'    """{sentence}"""', ""]
     for ours in names:
         kind = types[ours].replace("'", '"').replace("Path", "Path | str")
+        kind = re.sub(r"^\w+", r"\g<0> | Span", kind) if time_unit_of(ours) else kind
         described = {ours: model.model_fields[ours].description}
         for each, words in (described | dict.fromkeys(other_names(ours), f"The same as `{ours}`.")).items():
             lines.append(f"    {each}: {kind}")

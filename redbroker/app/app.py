@@ -34,7 +34,6 @@ from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
 from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.hosting.probes import with_probes
-from redbroker.app.jobs import durations
 from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions, level_names
 from redbroker.app.jobs.own_process import OwnProcesses
 from redbroker.app.jobs.queue import Queue
@@ -54,6 +53,7 @@ from redbroker.app.topics import AppTopics
 from redbroker.app.typed_topic import DRAIN_S, TypedTopic
 from redbroker.app.values.encoding import Encoding, as_bytes, cached_serializer, encode_parts
 from redbroker.base.background import stop
+from redbroker.base.durations import Duration, in_ms
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.stop_signals import stop_signals
@@ -218,16 +218,16 @@ class RedBroker(StreamSources):
         return self._stack is not None
 
     def queue(
-        self, name: str, *, value: type[V] = bytes, lock: durations.Duration = "1m",  # type: ignore[assignment]
-        retry: Retry = RETRY_JOBS, dlq: bool | str | None = True, keep: durations.Duration = "1d",
+        self, name: str, *, value: type[V] = bytes, lock: Duration = "1m",  # type: ignore[assignment]
+        retry: Retry = RETRY_JOBS, dlq: bool | str | None = True, keep: Duration = "1d",
         partitions: int | None = None, priorities: bool = False, concurrency: int | None = None,
-        drain_s: float | None = None,
+        drain_s: Duration | None = None,
     ) -> Queue[V]:  # fmt: skip
         """Declare a job queue. Its jobs are records of a topic with this name, which the app creates at the start.
 
         value       the type of the jobs' values, as for `topic`. A queue with functions has none
-        lock        how long a job is locked for one process, as "1m" or a number of seconds. The app renews the locks
-                    of running jobs. If a process dies, another one can run its jobs after this time
+        lock        how long a job is locked for one process. The app renews the locks of running jobs. If a process
+                    dies, another one can run its jobs after this time
         retry       when to run a failed job again. An attempt also counts if the process died. Default: 5 attempts
         dlq         the dead-letter topic for jobs that failed for the last time. True: `<name>.dlq`. None: they are
                     logged and counted
@@ -240,7 +240,7 @@ class RedBroker(StreamSources):
 
         emails = app.queue("emails", value=Email, lock="2m", retry=Retry(attempts=3))
         """
-        lock_ms, keep_ms = durations.in_ms("lock", lock, least_ms=LOCK_MS_MIN), durations.in_ms("keep", keep)
+        lock_ms, keep_ms = in_ms("lock", lock, least_ms=LOCK_MS_MIN), in_ms("keep", keep)
         levels = [
             TypedTopic(self, each, bytes, value, partitions, FOR_WORK)
             for each in (level_names(name) if priorities else [name])

@@ -22,10 +22,11 @@ import hashlib
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.app.error_text import cause_of, traceback_of
 from redbroker.base.arguments import check_numbers, whole_number
+from redbroker.base.durations import Duration, in_seconds
 from redbroker.client.types import ConsumerRecord
 
 __all__ = [
@@ -64,7 +65,7 @@ class Retry:
     `attempts` includes the first one. `backoff` is `exp` (each pause is `factor` times the one before, at most
     `backoff_max_s`) or `fixed`. `on` lists the exceptions that are retried; others go to the dead-letter topic at once.
 
-        >>> [Retry(attempts=5, backoff_s=1).pause_s(attempt) for attempt in (1, 2, 3, 4)]
+        >>> [Retry(attempts=5, backoff_s="1s").pause_s(attempt) for attempt in (1, 2, 3, 4)]
         [1.0, 2.0, 4.0, 8.0]
     """
 
@@ -75,14 +76,23 @@ class Retry:
     factor: float = 2.0
     on: tuple[type[Exception], ...] = (Exception,)
 
+    if TYPE_CHECKING:  # the arguments are any durations, and the fields are seconds
+
+        def __init__(
+            self, attempts: int = ..., backoff: Literal["exp", "fixed"] = ..., backoff_s: Duration = ...,
+            backoff_max_s: Duration = ..., factor: float = ..., on: tuple[type[Exception], ...] = ...,
+        ) -> None: ...  # fmt: skip
+
     def __post_init__(self) -> None:
-        check_numbers(backoff_s=self.backoff_s, backoff_max_s=self.backoff_max_s, factor=self.factor)
+        check_numbers(factor=self.factor)
+        for name in ("backoff_s", "backoff_max_s"):
+            object.__setattr__(self, name, in_seconds(name, getattr(self, name)))
         object.__setattr__(self, "attempts", whole_number("attempts", self.attempts))
         if not 1 <= self.attempts <= ATTEMPTS_MAX:
             raise ValueError(f"attempts = {self.attempts} is wrong: 1 to {ATTEMPTS_MAX}, including the first one.")
         if self.backoff not in ("exp", "fixed"):
             raise ValueError(f"backoff = {self.backoff!r} is wrong: exp or fixed.")
-        if not 0 <= self.backoff_s <= self.backoff_max_s:
+        if self.backoff_s > self.backoff_max_s:
             raise ValueError(f"backoff_s = {self.backoff_s} is wrong: 0 to backoff_max_s, {self.backoff_max_s}.")
         if self.factor < 1:
             raise ValueError(f"factor = {self.factor} is wrong: 1 or more.")

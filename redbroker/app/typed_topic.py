@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, Generic, Unpack, overload
 from typing_extensions import TypeVar
 
 from redbroker.app.handlers.subscription import Subscription, Undecodable
-from redbroker.app.jobs.durations import Duration, in_ms
 from redbroker.app.retries import NEVER, Retry
 from redbroker.app.sending.blocking_sends import BlockingTopic
 from redbroker.app.sending.handler_call import sends
 from redbroker.app.values.encoding import BY_TYPE, Encoding, encode_parts, serdes_of
 from redbroker.base.arguments import whole_number
+from redbroker.base.durations import Duration, in_ms, in_seconds, time_left_s, time_limit_s
 from redbroker.client.errors import SerializationError
 from redbroker.client.serializers import decode_record
 from redbroker.client.types import ConsumerRecord, Sent
@@ -36,14 +36,14 @@ if TYPE_CHECKING:
 
         parallel_by_key: int
         concurrency: int | None
-        timeout_s: float | None
+        timeout_s: Duration | None
         retry: Retry
         dlq: str | None
         delivery_limit: int
         undecodable: Undecodable | None
         to: str | None
-        drain_s: float
-        stuck_after_s: float
+        drain_s: Duration
+        stuck_after_s: Duration
         exactly_once: bool
 
 
@@ -172,14 +172,14 @@ class TypedTopic(Generic[K, V]):
         group: str,
         parallel_by_key: int = 1,
         concurrency: int | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
         retry: Retry = NEVER,
         dlq: str | None = None,
         delivery_limit: int = 5,
         undecodable: Undecodable | None = None,
         to: str | None = None,
-        drain_s: float = DRAIN_S,
-        stuck_after_s: float = 300.0,
+        drain_s: Duration = DRAIN_S,
+        stuck_after_s: Duration = 300.0,
         exactly_once: bool = False,
         batch: int | None = None,
         batch_wait: Duration | None = None,
@@ -219,14 +219,14 @@ class TypedTopic(Generic[K, V]):
                     handler,
                     parallel_by_key,
                     concurrency,
-                    timeout_s,
+                    time_limit_s(timeout_s),
                     retry,
                     dlq,
                     delivery_limit,
                     undecodable,
                     to,
-                    drain_s,
-                    stuck_after_s,
+                    time_left_s("drain_s", drain_s),
+                    in_seconds("stuck_after_s", stuck_after_s, above_zero=True),
                     exactly_once,
                     batch,
                     None if batch_wait is None else in_ms("batch_wait", batch_wait),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, timedelta, tzinfo
+from datetime import UTC, tzinfo
 from numbers import Real
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -11,15 +11,10 @@ __all__ = ["check_numbers", "whole_number", "zone"]
 
 
 def check_numbers(**arguments: object) -> None:
-    """Raise TypeError if one of these arguments is no number. None is allowed.
-
-    Those whose names end with `_s` are seconds.
-    """
+    """Raise TypeError if one of these arguments is no number. None is allowed."""
     for name, value in arguments.items():
         if value is not None and not isinstance(value, Real):
-            example = value.total_seconds() if isinstance(value, timedelta) else 5
-            unit = " of seconds" if name.endswith("_s") else ""
-            raise TypeError(f"{name} = {value!r} is wrong: it is a number{unit}, as in {name}={example:g}.")
+            raise TypeError(f"{name} = {value!r} is wrong: it is a number, as in {name}=5.")
 
 
 def whole_number(name: str, value: Any) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-__all__ = ["SIZES", "TIMES", "size_bytes", "time_ms"]
+__all__ = ["MS", "SIZES", "TIMES", "exact_ms", "is_bare_number", "size_bytes", "time_ms"]
 
 TIMES = "30s, 15m, 12h, 7d or 2w"
 SIZES = "500kB, 64MiB or 1.5GB"
@@ -39,22 +39,35 @@ UNCLEAR = re.compile("M|[KMGTP]b")
 
 def time_ms(text: str) -> int | None:
     """Return a time in milliseconds, or None if the text is no time with a unit."""
+    ms = exact_ms(text)
+    return None if ms is None else round(ms)
+
+
+def exact_ms(text: str) -> float | None:
+    """The same with fractions of a millisecond."""
     return _sum(text, MS)
 
 
 def size_bytes(text: str) -> int | None:
     """Return a size in bytes, or None if the text is no size with a unit."""
-    return _sum(text, BYTES)
+    nbytes = _sum(text, BYTES)
+    return None if nbytes is None else round(nbytes)
 
 
-def _sum(text: str, units: Mapping[str, int]) -> int | None:
+def is_bare_number(value: object) -> bool:
+    """Whether a value is a text with a number and no unit."""
+    return isinstance(value, str) and bool(re.fullmatch(r"\s*[+-]?\d[\d_.]*\s*", value))
+
+
+def _sum(text: str, units: Mapping[str, int]) -> float | None:
     text = " ".join(text.split())  # web pages have other spaces before units
     if len(text) > 100 or not re.fullmatch(rf"(?:{PART}\s?)+", text, re.ASCII):
         return None
-    total = 0
+    billionths = 0  # with floats, 1.1 s would not be a whole number of ms
     for number, name in re.findall(PART, text, re.ASCII):
         unit = units.get(name if name in units or UNCLEAR.fullmatch(name) else name.lower())
         if unit is None:
             return None
-        total += round(float(number) * unit) if "." in number else int(number) * unit
-    return total
+        whole, _, fraction = number.partition(".")
+        billionths += int(whole + fraction.ljust(9, "0")) * unit
+    return billionths / 10**9 if billionths % 10**9 else billionths // 10**9

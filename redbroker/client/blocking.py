@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
 import anyio
 
+from redbroker.base.durations import Duration
 from redbroker.client.admin import Admin as AsyncAdmin
 from redbroker.client.consumer.commits import Offsets
 from redbroker.client.consumer.consumer import Consumer as AsyncConsumer
@@ -383,12 +384,12 @@ class Consumer(Blocking):
     _getmany = from_async(AsyncConsumer.getmany)
     _getchunk = from_async(AsyncConsumer.getchunk)
 
-    def getmany(self, max_records: int | None = None, timeout_ms: float = 1_000) -> list[ConsumerRecord]:
+    def getmany(self, max_records: int | None = None, timeout_ms: Duration = 1_000) -> list[ConsumerRecord]:
         """Up to `max_records` records (default: `max_poll_records`), in order per partition. Empty after a timeout."""
         with self._reading():
             return self._getmany(max_records, timeout_ms)
 
-    def getchunk(self, timeout_ms: float = 1_000) -> Sequence[ConsumerRecord]:
+    def getchunk(self, timeout_ms: Duration = 1_000) -> Sequence[ConsumerRecord]:
         """Some records of one partition, as many as are decoded together. Empty after a timeout."""
         with self._reading():
             return self._getchunk(timeout_ms)

@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager
 
+from redbroker.base.durations import LONGEST_MS, Duration, in_ms, time_left_s
 from redbroker.base.timeouts import timeout
 
 __all__ = ["Clock", "ManualClock"]
@@ -74,11 +75,9 @@ class ManualClock(Clock):
             (due for due in (*self._sleeps.values(), *self._timeouts.values()) if due > self._now_ms), default=None
         )
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: Duration) -> None:
         """Move the clock forward."""
-        if seconds < 0:
-            raise ValueError(f"seconds = {seconds} is wrong: a clock cannot go back.")
-        self._now_ms += round(seconds * 1000)
+        self._now_ms += in_ms("seconds", seconds, most_ms=LONGEST_MS)
         for sleep, due_ms in (self._sleeps | self._may_be_late).items():
             if due_ms <= self._now_ms and not sleep.done():
                 sleep.set_result(None)
@@ -87,23 +86,26 @@ class ManualClock(Clock):
             running.reschedule(0)
 
     @contextlib.asynccontextmanager
-    async def timeout(self, seconds: float | None) -> AsyncIterator[asyncio.Timeout]:
+    async def timeout(self, seconds: Duration | None) -> AsyncIterator[asyncio.Timeout]:
         async with timeout(None) as running:
             if seconds is not None:
-                self._timeouts[running] = self._now_ms + round(seconds * 1000)
+                self._timeouts[running] = self._after(seconds)
             try:
                 yield running
             finally:
                 self._timeouts.pop(running, None)
 
-    async def sleep(self, seconds: float) -> None:
-        await self.sleep_until(self._now_ms + round(seconds * 1000))
+    async def sleep(self, seconds: Duration) -> None:
+        await self.sleep_until(self._after(seconds))
 
-    async def sleep_at_least(self, seconds: float) -> None:
-        await self._sleep_in(self._may_be_late, self._now_ms + round(seconds * 1000))
+    async def sleep_at_least(self, seconds: Duration) -> None:
+        await self._sleep_in(self._may_be_late, self._after(seconds))
 
     async def sleep_until(self, due_ms: int) -> None:
         await self._sleep_in(self._sleeps, due_ms)
+
+    def _after(self, seconds: Duration) -> int:
+        return self._now_ms + round(min(time_left_s("seconds", seconds) * 1000, LONGEST_MS))
 
     async def _sleep_in(self, sleeps: dict[asyncio.Future[None], int], due_ms: int) -> None:
         if due_ms > self._now_ms:

@@ -17,7 +17,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from redbroker.base.errors import did_you_mean
 from redbroker.client.foreign_settings import advice
 from redbroker.settings.config import COMMANDS_ONLY, WORKERS_ONLY, Settings, SettingsError, setting_name
-from redbroker.settings.fields import units_of
+from redbroker.settings.fields import without_unit
 
 C = TypeVar("C", bound="ClientConfig")
 
@@ -64,7 +64,7 @@ def configure(
         if bare in model.unavailable:
             raise SettingsError(f"{name} is not a setting of {client}: {model.unavailable[bare]}.")
         if bare in model.model_fields:
-            own[bare] = _without_unit(bare, value)
+            own[bare] = _without_unit(model, bare, value)
         elif bare in STORAGE_SETTINGS and not shared:
             storage[bare] = value
         elif bare in STORAGE_SETTINGS:
@@ -88,12 +88,9 @@ def configure(
     return config, Settings.load(**storage)
 
 
-def _without_unit(name: str, value: Any) -> Any:
-    units = units_of(name)
-    if units is None or not isinstance(value, str):
-        return value
+def _without_unit(model: type[ClientConfig], name: str, value: Any) -> Any:
     try:
-        return units.parse(value)
+        return without_unit(name, value, whole_ms=model.model_fields[name].annotation is not float)
     except ValueError as reason:
         raise SettingsError(f"{name} = {value!r} is wrong: {reason}.") from None
 

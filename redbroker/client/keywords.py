@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal, TypedDict
 
+from redbroker.base.durations import Span
 from redbroker.client.types import Partitioner
 
 
@@ -34,9 +35,9 @@ class ConnectionSettings(ClientSettings, total=False):
     """File with the password of the voters (redis+voters://). Voters require it, and workers send it."""
     key_prefix: str
     """Prefix of every Redis key: at most 32 letters, digits, '.', '_' and '-'."""
-    storage_timeout_ms: int
+    storage_timeout_ms: int | Span
     """Timeout of a Redis call. If one of several masters hangs, reads from the others wait a tenth of this, once."""
-    storage_start_ms: int
+    storage_start_ms: int | Span
     """How long a worker or an app waits for Redis when it starts. The log shows the reason."""
     storage_tls_ca_file: Path | str | None
     """File with the CA certificates for rediss://."""
@@ -59,26 +60,26 @@ class ConnectionSettings(ClientSettings, total=False):
     """Confluent-compatible schema registry: http(s)://[USER:PASSWORD@]HOST:PORT, or several of its URLs with commas
     between them. Apps need it for topics with a schema. With it, the console, `consume` and `dlq show` decode such
     records."""
-    worker_timeout_ms: int
+    worker_timeout_ms: int | Span
     auto_create_topics: bool
     allow_auto_create_topics: bool
     num_partitions: int
     min_insync_replicas: int | None
     message_bytes_max: int
-    producer_id_expiration_ms: int
-    transaction_timeout_ms_max: int
-    transactional_id_expiration_ms: int
-    retention_check_ms: int
+    producer_id_expiration_ms: int | Span
+    transaction_timeout_ms_max: int | Span
+    transactional_id_expiration_ms: int | Span
+    retention_check_ms: int | Span
     memory_throttle_share: float
     memory_refuse_share: float
-    group_consumer_heartbeat_interval_ms: int
-    group_consumer_session_timeout_ms: int
-    group_consumer_assignment_interval_ms: int
+    group_consumer_heartbeat_interval_ms: int | Span
+    group_consumer_session_timeout_ms: int | Span
+    group_consumer_assignment_interval_ms: int | Span
     group_consumer_migration_policy: str
-    group_share_heartbeat_interval_ms: int
-    group_share_session_timeout_ms: int
-    group_share_assignment_interval_ms: int
-    group_share_record_lock_duration_ms: int
+    group_share_heartbeat_interval_ms: int | Span
+    group_share_session_timeout_ms: int | Span
+    group_share_assignment_interval_ms: int | Span
+    group_share_record_lock_duration_ms: int | Span
     group_share_delivery_count_limit: int
     group_share_partition_max_record_locks: int
     group_share_auto_offset_reset: str
@@ -87,47 +88,47 @@ class ConnectionSettings(ClientSettings, total=False):
     group_share_dlq_prefix: str
     group_share_dlq_create: bool
     group_share_dlq_copy_records: bool
-    group_streams_heartbeat_interval_ms: int
-    group_streams_session_timeout_ms: int
-    group_streams_assignment_interval_ms: int
-    group_streams_initial_rebalance_delay_ms: int
+    group_streams_heartbeat_interval_ms: int | Span
+    group_streams_session_timeout_ms: int | Span
+    group_streams_assignment_interval_ms: int | Span
+    group_streams_initial_rebalance_delay_ms: int | Span
     group_streams_num_standby_replicas: int
     group_streams_rack_aware_assignment_tags: str
-    group_min_session_timeout_ms: int
-    group_max_session_timeout_ms: int
-    group_initial_rebalance_delay_ms: int | None
+    group_min_session_timeout_ms: int | Span
+    group_max_session_timeout_ms: int | Span
+    group_initial_rebalance_delay_ms: int | Span | None
     offset_metadata_characters_max: int
-    offsets_retention_minutes: int
-    storage_retry_ms: int
+    offsets_retention_minutes: int | Span
+    storage_retry_ms: int | Span
     storage_pending_max: int
-    worker_heartbeat_ms: int
-    metadata_refresh_ms: int
-    metadata_max_age_ms: int
+    worker_heartbeat_ms: int | Span
+    metadata_refresh_ms: int | Span
+    metadata_max_age_ms: int | Span
     partitions_max: int
     topics_max: int
     producers_max: int
     transactional_ids_max: int
     read_overshoot_bytes: int
-    wait_idle_ms: int
-    retention_bytes_check_ms: int
+    wait_idle_ms: int | Span
+    retention_bytes_check_ms: int | Span
     trim_entries_per_s: int
-    compaction_check_ms: int
+    compaction_check_ms: int | Span
     compaction_dirty_bytes_min: int
     compaction_keys_bytes_max: int
     compaction_cpu_share: float
-    janitor_lease_ms: int
-    memory_check_ms: int
-    throttle_ms_max: int
-    group_consumer_settle_interval_ms: int
+    janitor_lease_ms: int | Span
+    memory_check_ms: int | Span
+    throttle_ms_max: int | Span
+    group_consumer_settle_interval_ms: int | Span
     group_consumer_max_size: int
     group_share_max_size: int
     group_max_size: int
     group_member_bytes_max: int
     group_bytes_max: int
     groups_max: int
-    group_tend_ms: int
-    offsets_retention_check_ms: int
-    schema_registry_timeout_ms: int
+    group_tend_ms: int | Span
+    offsets_retention_check_ms: int | Span
+    schema_registry_timeout_ms: int | Span
 
 
 class Sending(TypedDict, total=False):
@@ -147,9 +148,9 @@ class Sending(TypedDict, total=False):
     """The same as `compression`."""
     compression_type: Literal["auto", "none", "gzip", "snappy", "lz4", "zstd"]
     """The same as `compression`."""
-    linger_ms: float
+    linger_ms: float | Span
     """How long a batch waits for more records. While another batch is in flight, it waits anyway."""
-    queue_buffering_max_ms: float
+    queue_buffering_max_ms: float | Span
     """The same as `linger_ms`."""
     batch_bytes: int
     """Maximum size of a batch. The topic's max.message.bytes limits it, too."""
@@ -165,19 +166,19 @@ class Sending(TypedDict, total=False):
     """Maximum number of batches in flight per partition."""
     max_in_flight_requests_per_connection: int
     """The same as `max_in_flight`."""
-    delivery_timeout_ms: int
+    delivery_timeout_ms: int | Span
     """A record fails if it is not stored within this time."""
-    message_timeout_ms: int
+    message_timeout_ms: int | Span
     """The same as `delivery_timeout_ms`."""
-    max_block_ms: int
+    max_block_ms: int | Span
     """How long `send` waits while the buffer is full, and how long an unknown topic is looked up (at least 1 s)."""
-    request_timeout_ms: int
+    request_timeout_ms: int | Span
     """How long one attempt waits for the replicas with acks=all."""
-    retry_backoff_ms: int
+    retry_backoff_ms: int | Span
     """Pause before the first retry of a batch. It doubles with each retry."""
-    retry_backoff_max_ms: int
+    retry_backoff_max_ms: int | Span
     """Maximum pause between two retries."""
-    transaction_timeout_ms: int
+    transaction_timeout_ms: int | Span
     """A transaction that is open for longer is aborted. Consumers wait for open ones. The default is at most the
     cluster's transaction.max.timeout.ms."""
     partitioner: Literal["murmur2"] | Partitioner
@@ -194,8 +195,8 @@ class Reading(TypedDict, total=False):
     client_rack: str | None
     """Rack of this client. The group stores it with the member."""
     auto_offset_reset: str
-    """Where to start without a committed offset, or if its record was deleted: earliest, latest, by_duration:PT1H
-    (records of the last hour; ISO 8601) or none (an error). Default in an app: earliest."""
+    """Where to start without a committed offset, or if its record was deleted: earliest, latest, by_duration:1h or
+    by_duration:PT1H (records of the last hour) or none (an error). Default in an app: earliest."""
     prefetch_bytes: int
     """Size of the fetch buffer for all partitions. It may exceed this by one batch."""
     fetch_max_bytes: int
@@ -208,21 +209,21 @@ class Reading(TypedDict, total=False):
     """The same as `max_partition_fetch_bytes`."""
     batch_bytes_max: int
     """Largest size of a decompressed batch."""
-    session_timeout_ms: int | None
+    session_timeout_ms: int | Span | None
     """After this time without a heartbeat, the group removes the member and reassigns its partitions. Unset:
     group_consumer_session_timeout_ms."""
-    heartbeat_interval_ms: int | None
+    heartbeat_interval_ms: int | Span | None
     """Time between heartbeats of a member, at most a third of its session timeout. Unset:
     group_consumer_heartbeat_interval_ms."""
-    rebalance_timeout_ms: int
+    rebalance_timeout_ms: int | Span
     """Time to finish polled records of a revoked partition. The consumer waits half of it."""
-    max_poll_interval_ms: int
+    max_poll_interval_ms: int | Span
     """The same as `rebalance_timeout_ms`."""
-    default_api_timeout_ms: int
+    default_api_timeout_ms: int | Span
     """Time limit for commits and for finding positions, including retries."""
-    close_timeout_ms: int
+    close_timeout_ms: int | Span
     """Time limit for closing."""
-    stuck_after_ms: int
+    stuck_after_ms: int | Span
     """A partition with lag and without progress for this time is stuck."""
     isolation_level: Literal["read_uncommitted", "read_committed"]
     """read_committed: return the records of a transaction when it is committed, and never those of an aborted one.
@@ -248,7 +249,7 @@ class ConsumerSettings(ConnectionSettings, Reading, total=False):
     """Consumer group, whose members share partitions and committed offsets."""
     enable_auto_commit: bool
     """Commit finished records automatically."""
-    auto_commit_interval_ms: int
+    auto_commit_interval_ms: int | Span
     """Time between automatic commits."""
     undecodable: Literal["raise", "skip"]
     """What to do with a record that cannot be decoded: raise CORRUPT_MESSAGE, or log and skip it."""
@@ -270,5 +271,5 @@ class AppSettings(ConnectionSettings, Sending, Reading, total=False):
     topics. Processes with the same name share the work."""
     state_cache_bytes: int
     """Memory for state that this process has read or changed. All its stores share it. Redis has the state, too."""
-    timestamp_after_max_ms: int
+    timestamp_after_max_ms: int | Span
     """A record of a stream fails if its timestamp is further in the future. It would make all later records late."""

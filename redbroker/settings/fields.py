@@ -11,36 +11,16 @@ from ast import literal_eval
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-from redbroker.base.units import SIZES, TIMES, size_bytes, time_ms
+from redbroker.base.durations import in_unit
+from redbroker.base.units import SIZES, is_bare_number, size_bytes
 from redbroker.settings.secret_files import SECRET_FILES
 
-__all__ = ["Field", "field", "fields_of", "units_of"]
+__all__ = ["Field", "field", "fields_of", "time_unit_of", "without_unit"]
 
 Parser = Callable[[Any], object]
-
-
-class Units(NamedTuple):
-    """How a text with a unit becomes a number: `size` is that of the setting's own unit."""
-
-    read: Callable[[str], int | None]
-    size: int
-    examples: str
-
-    def parse(self, text: str) -> str | float:
-        """Return the number of a text with a unit, and a text without one unchanged. Raises ValueError for others."""
-        number = self.read(text)
-        if number is not None:
-            return number / self.size if number % self.size else number // self.size
-        if not re.fullmatch(r"\s*[+-]?\d[\d_.]*\s*", text):
-            raise ValueError(f"expected a whole number, or for example {self.examples}")
-        return text
-
-
-UNITS = {
-    "ms": Units(time_ms, 1, TIMES), "minutes": Units(time_ms, 60_000, TIMES), "bytes": Units(size_bytes, 1, SIZES),
-}  # fmt: skip
+TIME_UNITS = {"ms": "milliseconds", "minutes": "minutes"}
 """By the part of a setting's name that says its unit."""
 
 
@@ -61,8 +41,7 @@ class Field:
     split: Callable[[str], list[str]] | None = None
     then: Parser | None = None
     type: str = ""
-    units: Units | None = None
-    """For times and sizes."""
+    name: str = ""
 
     def parse(self, value: Any) -> object:
         """Return the value in the type of the field. Raises ValueError with the reason if it is wrong."""
@@ -71,8 +50,7 @@ class Field:
             return None
         if self.split and isinstance(value, str):
             value = _list(value) if value.startswith("[") else self.split(value)
-        if self.units and isinstance(value, str):
-            value = self.units.parse(value)
+        value = without_unit(self.name, value)
         value = PARSERS[kind](value) if kind in PARSERS else _word(value, re.findall(r"'(\w+)'", kind))
         if self.pattern and not re.fullmatch(self.pattern, value) and re.fullmatch(self.pattern, value.lower()):
             value = value.lower()  # INFO
@@ -100,16 +78,26 @@ def fields_of(cls: type) -> dict[str, Field]:
     for part in cls.__mro__:
         for name, each in vars(part).items():
             if isinstance(each, Field):
-                each.type = part.__annotations__[name]
+                each.name, each.type = name, part.__annotations__[name]
                 each.repr = each.repr and not name.endswith(SECRET_FILES)
-                each.units = units_of(name)
                 fields[name] = each
     return fields
 
 
-def units_of(name: str) -> Units | None:
-    """Return the units of a setting, or None if it is no time or size."""
-    return next((UNITS[part] for part in name.split("_") if part in UNITS), None)
+def time_unit_of(name: str) -> str | None:
+    """Return the unit of a setting, or None if it is no duration."""
+    return next((TIME_UNITS[part] for part in name.split("_") if part in TIME_UNITS), None)
+
+
+def without_unit(name: str, value: Any, *, whole_ms: bool = True) -> Any:
+    """Return a duration or size in the unit of its setting, and other values unchanged. Raises ValueError."""
+    if unit := time_unit_of(name):
+        return in_unit(value, unit, whole_ms=whole_ms)
+    if "bytes" not in name.split("_") or not isinstance(value, str) or is_bare_number(value):
+        return value
+    if (nbytes := size_bytes(value)) is None:
+        raise ValueError(f"expected a whole number, or for example {SIZES}")
+    return nbytes
 
 
 def _whole(value: Any) -> int:

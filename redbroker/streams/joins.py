@@ -1,6 +1,6 @@
 """Which records of two streams meet: those with the same key, and with times that are close enough.
 
-left.join(right, combine, within=timedelta(minutes=10), grace=timedelta(minutes=1))
+left.join(right, combine, within="10m", grace="1m")
 
 left at 12:00 ──► right from 11:50 to 12:10, and 12:11 is the last chance for records that are out of order
 """
@@ -8,11 +8,10 @@ left at 12:00 ──► right from 11:50 to 12:10, and 12:11 is the last chance 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from datetime import timedelta
 from typing import Any, Literal, NamedTuple
 
-from redbroker.streams.durations import in_ms
-from redbroker.streams.topology import wrong
+from redbroker.base.durations import Span
+from redbroker.streams.topology import checked_ms, wrong
 
 __all__ = ["How", "JoinWindow", "Joiner", "check_arguments", "join_window"]
 
@@ -43,17 +42,15 @@ class JoinWindow(NamedTuple):
         return max(self.before_ms + self.after_ms, self.kept_ms // 100, WINDOWS_MIN_MS)
 
 
-def join_window(
-    within: timedelta | None, before: timedelta | None, after: timedelta | None, grace: timedelta | None
-) -> JoinWindow:
+def join_window(within: Span | None, before: Span | None, after: Span | None, grace: Span | None) -> JoinWindow:
     """The window of the arguments of `join`. Raises if they are wrong."""
-    size = None if within is None else in_ms("within", within)
+    size = None if within is None else checked_ms("within", within)
     least = -(1 << 62)  # one of them can be negative: partners come only later, or only earlier
-    before_ms = size if before is None else in_ms("before", before, least=least)
-    after_ms = size if after is None else in_ms("after", after, least=least)
+    before_ms = size if before is None else checked_ms("before", before, least=least)
+    after_ms = size if after is None else checked_ms("after", after, least=least)
     if before_ms is None or after_ms is None:
-        raise wrong("a join of two streams needs a window. Fix: join(…, within=timedelta(minutes=…))")
-    window = JoinWindow(before_ms, after_ms, in_ms("grace", grace or timedelta(0)))
+        raise wrong('a join of two streams needs a window. Fix: join(…, within="10m")')
+    window = JoinWindow(before_ms, after_ms, checked_ms("grace", grace or "0s"))
     if window.before_ms + window.after_ms < 0:
         raise wrong(f"before={before} and after={after} leave no time for partners. Fix: their sum is at least 0")
     return window

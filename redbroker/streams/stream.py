@@ -11,15 +11,14 @@ two parameters.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from datetime import timedelta
 from functools import partial
 from inspect import isgenerator
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypedDict, TypeVar, Unpack, overload
 
 from redbroker.base.arguments import whole_number
+from redbroker.base.durations import Span
 from redbroker.engine.metadata.topic import check_topic_argument
-from redbroker.streams.durations import in_ms
 from redbroker.streams.flow import Flow, K, New, Result, V, add_source
 from redbroker.streams.functions import check_initial, fold, over, over_values, own_copy, with_key
 from redbroker.streams.global_table import GlobalRows, GlobalTable
@@ -35,7 +34,7 @@ from redbroker.streams.operators.stream_join import StreamJoin
 from redbroker.streams.operators.table_lookup import TableLookup
 from redbroker.streams.records import Records
 from redbroker.streams.table import Table, stored_table, to_table
-from redbroker.streams.topology import StoreFormat, encoding, wrong
+from redbroker.streams.topology import StoreFormat, checked_ms, encoding, wrong
 from redbroker.streams.values.serdes import OwnSerde, Serde
 from redbroker.streams.values.windowed_key import WindowedSerde
 from redbroker.streams.windowed import Windowed
@@ -54,11 +53,11 @@ Other: TypeAlias = "Stream[Any, Row] | Table[Any, Row] | GlobalTable[Any, Row]"
 class JoinOptions(TypedDict, Generic[K, V], total=False):
     """Further arguments of `Stream.join`, which describes them."""
 
-    within: timedelta | None
-    before: timedelta | None
-    after: timedelta | None
-    grace: timedelta | None
-    idle: timedelta | None
+    within: Span | None
+    before: Span | None
+    after: Span | None
+    grace: Span | None
+    idle: Span | None
     on: Callable[[V], object] | Callable[[K, V], object] | None
     name: str | None
 
@@ -193,17 +192,17 @@ class Stream(Flow[K, V]):
     def process(
         self, function: Callable[[V, KeyContext], object], *,
         on_timer: Callable[[K, KeyContext], object] | None = None, store: str | None = None,
-        idle: timedelta | None = None,
+        idle: Span | None = None,
     ) -> Stream[K, Any]: ...  # fmt: skip
     @overload
     def process(
         self, function: Callable[[K, V, KeyContext], object], *,
         on_timer: Callable[[K, KeyContext], object] | None = None, store: str | None = None,
-        idle: timedelta | None = None,
+        idle: Span | None = None,
     ) -> Stream[K, Any]: ...  # fmt: skip
     def process(
         self, function: Callable[..., Any], *, on_timer: Callable[[Any, KeyContext], Any] | None = None,
-        store: str | None = None, idle: timedelta | None = None,
+        store: str | None = None, idle: Span | None = None,
     ) -> Stream[K, Any]:  # fmt: skip
         """Call a function for each record, with the state of its key: `group_by_key().process(…)`."""
         return self.group_by_key().process(function, on_timer=on_timer, store=store, idle=idle)
@@ -261,8 +260,8 @@ class Stream(Flow[K, V]):
     ) -> Stream[K, New]: ...  # fmt: skip
     def join(
         self, other: Other[Any], joiner: Callable[..., Any], *, how: How = "inner",
-        within: timedelta | None = None, before: timedelta | None = None, after: timedelta | None = None,
-        grace: timedelta | None = None, idle: timedelta | None = None, on: Callable[..., Any] | None = None,
+        within: Span | None = None, before: Span | None = None, after: Span | None = None,
+        grace: Span | None = None, idle: Span | None = None, on: Callable[..., Any] | None = None,
         name: str | None = None,
     ) -> Stream[K, Any]:  # fmt: skip
         """Join each record with those of another stream, or with the row of a table, that have the same key.
@@ -287,7 +286,7 @@ class Stream(Flow[K, V]):
         grace, idle     wait so long for late changes of the table before a record is joined; as above
 
         orders.join(customers, lambda order, customer: {**order, **customer})
-        orders.join(payments, lambda order, payment: {**order, **payment}, within=timedelta(minutes=10))
+        orders.join(payments, lambda order, payment: {**order, **payment}, within="10m")
         """
         window = {"within": within, "before": before, "after": after, "grace": grace}
         combine = with_key(joiner, 1)
@@ -297,13 +296,13 @@ class Stream(Flow[K, V]):
             return self._join_global(other, combine, on, how, name)
         if isinstance(other, Table):
             check_arguments("a table", how, {"on": on, **window, "grace": None})
-            joined = self._join_table(other, combine, how, None if grace is None else in_ms("grace", grace), name)
+            joined = self._join_table(other, combine, how, None if grace is None else checked_ms("grace", grace), name)
         elif not isinstance(other, Stream):
             raise wrong(f"a stream joins streams and tables, not {type(other).__name__}. Fix: app.table(…)")
         else:
             check_arguments("a stream", how, {"on": on}, outer=True)
             joined = self._join_stream(other, combine, how, join_window(within, before, after, grace), name)
-        joined._node.idle_ms = None if idle is None else in_ms("idle", idle, least=1)
+        joined._node.idle_ms = None if idle is None else checked_ms("idle", idle, least=1)
         return joined
 
     def _join_stream(
@@ -333,7 +332,7 @@ class Stream(Flow[K, V]):
             serdes = stream._key, stream._value
             make = partial(DelayedLookup, name=label, joiner=joiner, left=left, serdes=serdes, grace_ms=grace_ms)
         else:
-            raise wrong("grace= needs a table that knows earlier rows. Fix: app.table(…, history=timedelta(…))")
+            raise wrong('grace= needs a table that knows earlier rows. Fix: app.table(…, history="10m")')
         node = stream._add(
             "table_lookup", lambda task: make(task, rows=rows.view(task)), name=label, others=(rows._node,),
             ports=("process", "ignore"), stores=() if grace_ms is None else (label,),
@@ -354,9 +353,7 @@ class Stream(Flow[K, V]):
         node = self._add("global_join", make, name=label)
         return Stream(self._app, node, self._key, self._types.value, self._rekeyed)
 
-    def to_table(
-        self, *, store: str | None = None, name: str | None = None, ttl: timedelta | None = None
-    ) -> Table[K, V]:
+    def to_table(self, *, store: str | None = None, name: str | None = None, ttl: Span | None = None) -> Table[K, V]:
         """The latest value of each key, as a table in `store`. A record with the value None deletes its key.
 
         ttl   delete keys that get no record for so long, in stream time
@@ -397,8 +394,8 @@ class Grouped(Flow[K, V]):
     """Records grouped by key."""
 
     def windowed_by(
-        self, windows: Windows, *, late: str | None = None, retention: timedelta | None = None,
-        idle: timedelta | None = None,
+        self, windows: Windows, *, late: str | None = None, retention: Span | None = None,
+        idle: Span | None = None,
     ) -> Windowed[Table, K, V]:  # fmt: skip
         """Group records by key and window: `tumbling(…)`, `hopping(…)`, `sliding(…)` or `session(…)`.
 
@@ -407,15 +404,15 @@ class Grouped(Flow[K, V]):
                     sessions: after their end. Default: until no record can change it
         idle        without records for so long, the stream time goes on with the clock, so the last windows close, too
 
-        orders.group_by_key().windowed_by(tumbling(timedelta(minutes=5)), late="orders-late").final().count()
+        orders.group_by_key().windowed_by(tumbling("5m"), late="orders-late").final().count()
         """
         check_windows(windows)
         if late is not None:
             check_topic_argument("late", late)
-        kept_ms = None if retention is None else in_ms("retention", retention, least=windows.open_ms)
-        return Windowed(self, windows, late, kept_ms, None if idle is None else in_ms("idle", idle, least=1))
+        kept_ms = None if retention is None else checked_ms("retention", retention, least=windows.open_ms)
+        return Windowed(self, windows, late, kept_ms, None if idle is None else checked_ms("idle", idle, least=1))
 
-    def count(self, *, store: str | None = None, ttl: timedelta | None = None) -> Table[K, int]:
+    def count(self, *, store: str | None = None, ttl: Span | None = None) -> Table[K, int]:
         """Count the records of each key.
 
         ttl   delete keys that get no record for so long, in stream time. Also in `reduce` and `aggregate`
@@ -423,7 +420,7 @@ class Grouped(Flow[K, V]):
         return self._aggregate("count", lambda: 0, lambda key, value, count: count + 1, store, ttl)
 
     def reduce(
-        self, function: Callable[[V, V], V], *, store: str | None = None, ttl: timedelta | None = None
+        self, function: Callable[[V, V], V], *, store: str | None = None, ttl: Span | None = None
     ) -> Table[K, V]:
         """Combine the values of each key: `function(combined, value)`. The first value is the first result."""
         self._types.values_of(function)
@@ -437,17 +434,17 @@ class Grouped(Flow[K, V]):
     def process(
         self, function: Callable[[V, KeyContext], object], *,
         on_timer: Callable[[K, KeyContext], object] | None = None, store: str | None = None,
-        idle: timedelta | None = None,
+        idle: Span | None = None,
     ) -> Stream[K, Any]: ...  # fmt: skip
     @overload
     def process(
         self, function: Callable[[K, V, KeyContext], object], *,
         on_timer: Callable[[K, KeyContext], object] | None = None, store: str | None = None,
-        idle: timedelta | None = None,
+        idle: Span | None = None,
     ) -> Stream[K, Any]: ...  # fmt: skip
     def process(
         self, function: Callable[..., Any], *, on_timer: Callable[[Any, KeyContext], Any] | None = None,
-        store: str | None = None, idle: timedelta | None = None,
+        store: str | None = None, idle: Span | None = None,
     ) -> Stream[K, Any]:  # fmt: skip
         """Call `function(value, ctx)` or `function(key, value, ctx)` for each record, with the state of its key.
 
@@ -460,22 +457,22 @@ class Grouped(Flow[K, V]):
             "process", lambda task: Process(task, label, key, value, call, on_timer), name=label, stores=(label,),
             format=StoreFormat(key, value, "states"),
         )  # fmt: skip
-        node.idle_ms = None if idle is None else in_ms("idle", idle, least=1)
+        node.idle_ms = None if idle is None else checked_ms("idle", idle, least=1)
         return Stream(self._app, node, key, value)
 
     @overload
     def aggregate(
         self, initial: Callable[[], First], update: Callable[[V, First | Any], Result[New]], *,
-        store: str | None = None, ttl: timedelta | None = None,
+        store: str | None = None, ttl: Span | None = None,
     ) -> Table[K, New]: ...  # fmt: skip
     @overload
     def aggregate(
         self, initial: Callable[[], First], update: Callable[[K, V, First | Any], Result[New]], *,
-        store: str | None = None, ttl: timedelta | None = None,
+        store: str | None = None, ttl: Span | None = None,
     ) -> Table[K, New]: ...  # fmt: skip
     def aggregate(
         self, initial: Callable[[], Any], update: Callable[..., Any], *, store: str | None = None,
-        ttl: timedelta | None = None,
+        ttl: Span | None = None,
     ) -> Table[K, Any]:  # fmt: skip
         """Aggregate the records of each key: `update(value, aggregate)` or `update(key, value, aggregate)`."""
         check_initial(initial)
@@ -484,7 +481,7 @@ class Grouped(Flow[K, V]):
 
     def _aggregate(
         self, operation: str, initial: Callable[[], Any], update: Callable[[Any, Any, Any], Any], store: str | None,
-        ttl: timedelta | None,
+        ttl: Span | None,
     ) -> Table[K, Any]:  # fmt: skip
         name, key, value = store or self._app.topology.new_name(operation), self._key, self._types.value
         return stored_table(

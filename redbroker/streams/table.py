@@ -7,10 +7,9 @@ users.filter(lambda user: user["active"]).to("active-users")
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, overload
 
-from redbroker.streams.durations import in_ms
+from redbroker.base.durations import Span
 from redbroker.streams.flow import App, Flow, K, Make, New, Result, V, add_source
 from redbroker.streams.functions import call_each, check_initial, fold, with_key
 from redbroker.streams.joins import How, check_arguments
@@ -29,7 +28,7 @@ from redbroker.streams.operators.table_join import JoinedView, RowJoiner, TableJ
 from redbroker.streams.operators.table_source import TableSource
 from redbroker.streams.operators.versioned_table import VersionedTable, VersionedView
 from redbroker.streams.stores.view import ChangedView, StoredView, View
-from redbroker.streams.topology import Node, StoreFormat, wrong
+from redbroker.streams.topology import Node, StoreFormat, checked_ms, wrong
 from redbroker.streams.values.serdes import BYTES, Serde
 
 if TYPE_CHECKING:
@@ -302,10 +301,10 @@ def unreadable(task: TaskContext) -> View:
 
 
 def stored_table(
-    flow: Flow[K, Any], operation: str, make: Make, value: Serde, store: str, ttl: timedelta | None = None
+    flow: Flow[K, Any], operation: str, make: Make, value: Serde, store: str, ttl: Span | None = None
 ) -> Table[K, Any]:
     """The table of an operator that keeps its values in `store`, after their time."""
-    key, ttl_ms = flow._key, None if ttl is None else in_ms("ttl", ttl, least=1)
+    key, ttl_ms = flow._key, None if ttl is None else checked_ms("ttl", ttl, least=1)
     node = flow._add(
         operation,
         make if ttl_ms is None else lambda task: Expiring(task, make(task), store, key, value, ttl_ms),
@@ -326,7 +325,7 @@ def versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V]:
     return table
 
 
-def to_table(flow: Flow[K, V], store: str | None, *, ttl: timedelta | None = None) -> Table[K, V]:
+def to_table(flow: Flow[K, V], store: str | None, *, ttl: Span | None = None) -> Table[K, V]:
     """The table of some records, whose keys are in the right partitions."""
     key, value, name = flow._key, flow._value, store or flow._app.topology.new_name("table")
     table = stored_table(

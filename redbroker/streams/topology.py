@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal
 
+from redbroker.base.durations import DurationError, Span, span_ms
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.description import Application, Operation, StoredState, SubtopologyDescription
@@ -317,6 +318,14 @@ def encoding(serde: Serde) -> str:
     except Exception:  # a type that JSON text does not have
         return "json"
     return {b'"x"': "bytes", '"x"': "text"}.get(decoded, "json") if isinstance(decoded, str | bytes) else "json"
+
+
+def checked_ms(name: str, span: Span, *, least: int = 0) -> int:
+    """Return a duration of a topology in ms. Raises if it is wrong, or less than `least` ms."""
+    try:
+        return span_ms(name, span, least_ms=least)
+    except DurationError as error:
+        raise KafkaError(ErrorCode.STREAMS_INVALID_TOPOLOGY, str(error)) from None
 
 
 def wrong(problem: str) -> KafkaError:

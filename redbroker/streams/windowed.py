@@ -1,7 +1,6 @@
 """What `windowed_by` returns: aggregates of each key and window.
 
-minute = timedelta(minutes=1)
-orders.group_by_key().windowed_by(tumbling(minute), late="orders-late").final().count().to("orders-per-minute")
+orders.group_by_key().windowed_by(tumbling("1m"), late="orders-late").final().count().to("orders-per-minute")
 """
 
 from __future__ import annotations

@@ -17,11 +17,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from itertools import repeat
-from typing import Literal, get_args
+from typing import Literal, cast, get_args
 
 from redbroker.base.arguments import zone
-from redbroker.streams.durations import MS, in_ms
-from redbroker.streams.topology import wrong
+from redbroker.base.durations import Span
+from redbroker.streams.topology import checked_ms, wrong
 
 __all__ = [
     "CalendarWindows",
@@ -135,7 +135,7 @@ def window_ends(layout: str) -> Callable[[int], int]:
     if size.isdigit():
         return lambda start_ms: start_ms + int(size)
     period, _, tz = layout.partition(" ")
-    return tumbling(period, tz=tz).end_ms  # type: ignore[arg-type]
+    return tumbling(period, tz=tz).end_ms
 
 
 @dataclass(frozen=True)
@@ -170,56 +170,55 @@ Windows = TimeWindows | SlidingWindows | SessionWindows
 def check_windows(windows: object) -> None:
     """Raise if an argument is not what the functions below return."""
     if not isinstance(windows, Windows):
-        size = repr(windows) if isinstance(windows, timedelta) else "timedelta(minutes=5)"
-        size = size.removeprefix("datetime.")
+        size = repr(windows).removeprefix("datetime.") if isinstance(windows, Span) else '"5m"'
         raise wrong(f"an object of {type(windows).__name__} is not a window. Fix: windowed_by(tumbling({size}))")
 
 
-def tumbling(size: timedelta | Period, *, grace: timedelta = NONE, tz: str | None = None) -> TimeWindows:
+def tumbling(size: Period | Span, *, grace: Span = NONE, tz: str | None = None) -> TimeWindows:
     """Windows that follow each other: each record is in one. They begin at multiples of `size` since 1970.
 
     With `tz`, `size` is "day", "week" (from Monday), "month" or "year" in this time zone. If the clock changes, a day
     has 23 or 25 hours.
 
-    orders.group_by_key().windowed_by(tumbling(timedelta(minutes=5), grace=timedelta(seconds=10))).count()
+    orders.group_by_key().windowed_by(tumbling("5m", grace="10s")).count()
     orders.group_by_key().windowed_by(tumbling("month", tz="Europe/Berlin")).final().count()
     """
-    if isinstance(size, str):
+    if isinstance(size, str) and size.isalpha():
         if size not in PERIODS:
-            raise wrong(f"size={size!r} is unknown. Fix: use {', '.join(get_args(Period))} or timedelta(minutes=…)")
+            raise wrong(f'size={size!r} is unknown. Fix: use {", ".join(get_args(Period))} or a duration such as "1h"')
         if tz is None:
             raise wrong(f'a {size} needs a time zone. Fix: tumbling("{size}", tz="Europe/Berlin")')
         zone(tz)
-        longest_ms = (timedelta(days=PERIODS[size][0]) + timedelta(hours=1)) // MS
-        return CalendarWindows(longest_ms, longest_ms, in_ms("grace", grace), size, tz)
+        longest_ms = (24 * PERIODS[size][0] + 1) * 3_600_000
+        return CalendarWindows(longest_ms, longest_ms, checked_ms("grace", grace), cast("Period", size), tz)
     if tz is not None:
         raise wrong(f'tz={tz!r} needs a day, week, month or year. Fix: tumbling("day", tz="{tz}")')
-    size_ms = in_ms("size", size, least=1)
-    return TimeWindows(size_ms, size_ms, in_ms("grace", grace))
+    size_ms = checked_ms("size", size, least=1)
+    return TimeWindows(size_ms, size_ms, checked_ms("grace", grace))
 
 
-def hopping(size: timedelta, advance: timedelta, *, grace: timedelta = NONE) -> TimeWindows:
+def hopping(size: Span, advance: Span, *, grace: Span = NONE) -> TimeWindows:
     """Windows of `size` that begin every `advance`. So they overlap, and a record is in several.
 
-    orders.group_by_key().windowed_by(hopping(timedelta(hours=1), timedelta(minutes=5))).count()
+    orders.group_by_key().windowed_by(hopping("1h", "5m")).count()
     """
-    size_ms, advance_ms = in_ms("size", size, least=1), in_ms("advance", advance, least=1)
+    size_ms, advance_ms = checked_ms("size", size, least=1), checked_ms("advance", advance, least=1)
     if advance_ms > size_ms:
         raise wrong(f"advance={advance} is longer than size={size}, so records between windows would be lost")
-    return TimeWindows(size_ms, advance_ms, in_ms("grace", grace))
+    return TimeWindows(size_ms, advance_ms, checked_ms("grace", grace))
 
 
-def sliding(difference: timedelta, *, grace: timedelta = NONE) -> SlidingWindows:
+def sliding(difference: Span, *, grace: Span = NONE) -> SlidingWindows:
     """One window for each different set of records of a key that are at most `difference` apart.
 
-    logins.group_by_key().windowed_by(sliding(timedelta(minutes=1))).count()
+    logins.group_by_key().windowed_by(sliding("1m")).count()
     """
-    return SlidingWindows(in_ms("difference", difference), in_ms("grace", grace))
+    return SlidingWindows(checked_ms("difference", difference), checked_ms("grace", grace))
 
 
-def session(gap: timedelta, *, grace: timedelta = NONE) -> SessionWindows:
+def session(gap: Span, *, grace: Span = NONE) -> SessionWindows:
     """Windows that end when a key has no record for longer than `gap`.
 
-    clicks.group_by_key().windowed_by(session(timedelta(minutes=30))).count()
+    clicks.group_by_key().windowed_by(session("30m")).count()
     """
-    return SessionWindows(in_ms("gap", gap), in_ms("grace", grace))
+    return SessionWindows(checked_ms("gap", gap), checked_ms("grace", grace))

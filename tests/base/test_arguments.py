@@ -49,20 +49,13 @@ async def look_up(value: Any) -> Any: ...
     [
         # windows, and others that only functions of the SDK return
         (lambda: grouped().windowed_by(MINUTE), r"tumbling\(timedelta\(seconds=60\)\)"),
-        (lambda: grouped().windowed_by(tumbling), r"tumbling\(timedelta\(minutes=5\)\)"),
+        (lambda: grouped().windowed_by(tumbling), r'tumbling\("5m"\)'),
         (lambda: app().stream("clicks").join("users", lambda click, user: click), r"joins .* not str. Fix: app.table"),
         (lambda: app().stream("clicks").merge("users"), r"merges .* not str. Fix: use .to_stream"),
         (lambda: app().stream("clicks", timestamp="at"), "timestamp='at' is not a function"),
         # durations
-        (lambda: grouped().windowed_by(tumbling(MINUTE), retention=5), "retention=5 has no unit"),
-        (lambda: grouped().windowed_by(tumbling(MINUTE), retention=MINUTE / 2), "retention=0:00:30 is too short"),
-        (lambda: subscribe(timeout_s=MINUTE), "a number of seconds, as in timeout_s=60"),
-        (lambda: subscribe(drain_s="10s"), "drain_s = '10s' is wrong: it is a number of seconds"),
-        (lambda: subscribe(stuck_after_s=MINUTE), "as in stuck_after_s=60"),
-        (lambda: worker(timeout_s="1m"), "timeout_s = '1m' is wrong: it is a number of seconds"),
-        (lambda: worker(drain_s=MINUTE), "as in drain_s=60"),
-        (lambda: Retry(backoff_s=MINUTE), "as in backoff_s=60"),
-        (lambda: Retry(backoff_max_s=MINUTE), "as in backoff_max_s=60"),
+        (lambda: grouped().windowed_by(tumbling(MINUTE), retention=5), "retention = 5 is wrong: it has no unit"),
+        (lambda: grouped().windowed_by(tumbling(MINUTE), retention="30s"), 'the minimum is "60s"'),
         # numbers
         (lambda: Retry(attempts=2.5), r"attempts = 2\.5 is wrong: it is a whole number"),
         (lambda: subscribe(concurrency="5"), "concurrency = '5' is wrong: it is a number, as in concurrency=5"),

@@ -29,7 +29,7 @@ async def test_advance_ends_the_sleeps_that_are_due() -> None:
     assert clock.timestamp_ms() == clock.now_ms() == 2_000
     clock.advance(60)
     await late
-    with pytest.raises(ValueError, match="cannot go back"):
+    with pytest.raises(ValueError, match='seconds = -1 is wrong: the minimum is "0s"'):
         clock.advance(-1)
 
 

@@ -37,7 +37,7 @@ def test_both_kinds_of_names_work_and_storage_settings_are_passed_on() -> None:
 def test_times_may_have_units() -> None:
     given = ("0.5", "5ms", "1.5s")
     assert [configure(GadgetConfig, None, None, {"linger_ms": each})[0].linger_ms for each in given] == [0.5, 5, 1500]
-    assert error_of(linger_ms="soon").startswith("linger_ms = 'soon' is wrong: expected a whole number, or for example")
+    assert error_of(linger_ms="soon").startswith("linger_ms = 'soon' is wrong: expected a time with a unit")
 
 
 def test_a_keyword_overrides_the_mapping() -> None:

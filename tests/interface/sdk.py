@@ -11,7 +11,7 @@ import inspect
 import re
 import sys
 import textwrap
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Any, NamedTuple
 
 MODULES = ("redbroker", "redbroker.blocking", "redbroker.pytest_plugin")
@@ -71,17 +71,31 @@ def sdk() -> Iterator[str]:
     """All lines: the names to import, and what they have. Some classes cannot be imported: that of `app.topic()`."""
     public = dict(_public())
     yield from (f"from {module} import {name}" for module, name in public.values())
-    waiting = [value for value in public if inspect.isclass(value)]
-    for value, (_, name) in public.items():
-        if not inspect.isclass(value):
-            yield f"{name}{_signature(value)}"
-            waiting += _returned(value)
+    yield from (f"{name}{_signature(value)}" for value, (_, name) in public.items() if not inspect.isclass(value))
+    for cls in _classes(public):
+        yield from _class(cls, public)
+
+
+def calls() -> Iterator[tuple[str, Any]]:
+    """All that programs call, with their names: functions, classes and methods."""
+    public = dict(_public())
+    yield from ((name, value) for value, (_, name) in public.items() if not inspect.isclass(value))
+    for cls in _classes(public):
+        if _has_constructor(cls, public):
+            yield _name(cls), cls
+        members = ((name, value) for name, value in _members(cls) if not isinstance(value, Field))
+        yield from ((f"{_name(cls)}.{name}", getattr(value, "__func__", value)) for name, value in members)
+
+
+def _classes(public: Iterable[Any]) -> Iterator[type]:
+    """The classes among these, and all that their functions return."""
+    waiting = [each for value in public for each in ([value] if inspect.isclass(value) else _returned(value))]
     known = set()
     while waiting:
         cls = waiting.pop()
         if cls not in known:
             known.add(cls)
-            yield from _class(cls, public)
+            yield cls
             waiting += [each for _, value in _members(cls) for each in _returned(value)]
 
 
@@ -97,15 +111,23 @@ def _public() -> Iterator[tuple[Any, tuple[str, str]]]:
         yield getattr(importlib.import_module(module_name), name), (module_name, name)
 
 
+def _name(cls: type) -> str:
+    return f"{'blocking.' * cls.__module__.endswith('.blocking')}{cls.__name__}"
+
+
+def _has_constructor(cls: type, public: Container[type]) -> bool:
+    return (cls in public or issubclass(cls, tuple)) and "__init__" not in INTERNAL.get(cls.__name__, "")
+
+
 def _class(cls: type, public: Container[type]) -> Iterator[str]:
-    name = f"{'blocking.' * cls.__module__.endswith('.blocking')}{cls.__name__}"
+    name = _name(cls)
     bases = {base.__name__ for base in cls.__mro__[1:-1] if base in public or base.__module__ in ("builtins", "enum")}
     if bases := bases - {"BaseException", "ReprEnum"}:
         yield f"{name}: {{{', '.join(sorted(bases))}}}"
     if issubclass(cls, enum.Enum):
         yield from (f"{name}.{each.name}: {each.value!r}" for each in cls)
         return
-    if (cls in public or issubclass(cls, tuple)) and "__init__" not in INTERNAL.get(cls.__name__, ""):
+    if _has_constructor(cls, public):
         yield f"{name}{_signature(cls)}"
     for each, value in _members(cls):
         if isinstance(value, Field):

@@ -145,7 +145,7 @@ def test_without_its_value_a_worker_does_not_use_other_data(monkeypatch: pytest.
 
 
 def test_a_time_without_a_known_unit_is_rejected() -> None:
-    assert error(drain_ms="soon").endswith("expected a whole number, or for example 30s, 15m, 12h, 7d or 2w.")
+    assert error(drain_ms="soon").endswith('such as "30s", "15m" or "7d", or a number of milliseconds.')
     assert error(offsets_retention_minutes="90s").endswith("expected a whole number.")
 
 

@@ -63,7 +63,7 @@ async def test_windows_of_a_key_are_in_one_partition() -> None:
 
 @pytest.mark.parametrize(("size", "advance"), [(5, FIVE), (TEN, timedelta()), (FIVE, TEN)])
 def test_wrong_windows_are_rejected(size: Any, advance: timedelta) -> None:
-    with pytest.raises(KafkaError, match=r"no unit|too short|longer than size"):
+    with pytest.raises(KafkaError, match=r"no unit|the minimum is|longer than size"):
         hopping(size, advance)
 
 

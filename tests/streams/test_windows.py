@@ -81,7 +81,7 @@ async def test_months_are_kept_for_queries(app: RedBroker) -> None:
     ("arguments", "fix"),
     [
         ({"size": "day"}, 'Fix: tumbling("day", tz="Europe/Berlin")'),
-        ({"size": "hour", "tz": "UTC"}, "Fix: use day, week, month, year or timedelta"),
+        ({"size": "hour", "tz": "UTC"}, "Fix: use day, week, month, year or a duration"),
         ({"size": timedelta(days=1), "tz": "Asia/Tokyo"}, 'Fix: tumbling("day", tz="Asia/Tokyo")'),
         ({"size": "day", "tz": "Berlin"}, 'Write it as tz="Europe/Berlin"'),
     ],

@@ -11,6 +11,8 @@ import functools
 from collections.abc import Callable, Mapping
 from typing import Any, Concatenate, Generic, Never, Protocol, TypeAlias, TypeVar, overload
 
+from redbroker.base.durations import Duration
+
 __all__ = ["BatchDecorator", "Decorator", "WorkerDecorator"]
 
 V = TypeVar("V")
@@ -67,7 +69,7 @@ class UnchangedWorker(Generic[V, C]):
     def __call__(self, function: H, /) -> H: ...
     @overload
     def __call__(
-        self, /, *, concurrency: int = ..., timeout_s: float | None = None, drain_s: float = ...,
+        self, /, *, concurrency: int = ..., timeout_s: Duration | None = None, drain_s: Duration = ...,
         own_process: bool = False,
     ) -> Decorator[V, C]: ...  # fmt: skip
     def __call__(self, *function: Any, **arguments: Any) -> Any: ...

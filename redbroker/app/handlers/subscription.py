@@ -80,23 +80,18 @@ class Subscription:
             if topic:
                 check_topic_argument(argument, topic)
         check_numbers(
-            parallel_by_key=self.parallel_by_key, concurrency=self.concurrency, delivery_limit=self.delivery_limit,
-            timeout_s=self.timeout_s, drain_s=self.drain_s, stuck_after_s=self.stuck_after_s,
-        )  # fmt: skip
+            parallel_by_key=self.parallel_by_key, concurrency=self.concurrency, delivery_limit=self.delivery_limit
+        )
         for name in ("parallel_by_key", "concurrency"):
             number = getattr(self, name)
             if number is not None and not 1 <= number <= CONCURRENCY_MAX:
                 raise ValueError(f"{name} = {number} is wrong: 1 to {CONCURRENCY_MAX}.")
         if self.delivery_limit < 1:
             raise ValueError(f"delivery_limit = {self.delivery_limit} is wrong: 1 or more.")
-        if self.timeout_s is not None and self.timeout_s <= 0:
-            raise ValueError(f"timeout_s = {self.timeout_s} is wrong: above 0.")
         self._check_batch()
         self.check_handler()
         if not isinstance(self.retry, Retry):
             raise TypeError(f"retry = {self.retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
-        if self.stuck_after_s <= 0:
-            raise ValueError(f"stuck_after_s = {self.stuck_after_s} is wrong: above 0.")
         if self.dlq == self.topic.name:
             raise ValueError(
                 f"dlq = {self.dlq!r} is wrong: it is the topic itself, so dead letters would be handled in a loop."

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypedDict, TypeVar, Un
 from redbroker.app.jobs.sent_job import BlockingSentJob
 
 if TYPE_CHECKING:
-    from redbroker.app.jobs.durations import Duration
     from redbroker.app.jobs.levels import Priority
     from redbroker.app.jobs.sent_job import JobApp, SentJob
+    from redbroker.base.durations import Duration
 
 __all__ = ["AsyncQueue", "BlockingQueue", "SendOptions"]
 

@@ -10,9 +10,9 @@ from redbroker.app.jobs.function import FunctionQueue, JobFunction
 from redbroker.app.jobs.job import Job, result_keep_ms
 from redbroker.app.jobs.signature import Signature
 from redbroker.app.jobs.worker import Target
+from redbroker.base.durations import Duration, time_limit_s
 
 if TYPE_CHECKING:
-    from redbroker.app.jobs.durations import Duration
     from redbroker.app.jobs.levels import Priority
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.retries import Retry
@@ -70,13 +70,13 @@ class FunctionDeclaration:
     def __call__(self, function: Callable[P, R], /) -> JobFunction[P, R, R]: ...
     @overload
     def __call__(
-        self, /, *, name: str | None = None, retry: Retry | None = None, timeout_s: float | None = None,
+        self, /, *, name: str | None = None, retry: Retry | None = None, timeout_s: Duration | None = None,
         priority: Priority = "normal", result: bool | Duration = False, every: Duration | None = None, tz: str = "UTC",
         own_process: bool = False,
     ) -> Decorator: ...  # fmt: skip
     def __call__(
         self, function: Callable[..., Any] | None = None, /, *, name: str | None = None, retry: Retry | None = None,
-        timeout_s: float | None = None, priority: Priority = "normal", result: bool | Duration = False,
+        timeout_s: Duration | None = None, priority: Priority = "normal", result: bool | Duration = False,
         every: Duration | None = None, tz: str = "UTC", own_process: bool = False,
     ) -> Any:  # fmt: skip
         """Declare a function whose calls are jobs of this queue. A first parameter `job: Job` gets the attempt.
@@ -104,7 +104,7 @@ class FunctionDeclaration:
             signature = Signature(function, own)
             scheduled = None if every is None else signature.encode((), {})
             retries = queue.options.retry if retry is None else retry
-            self._add(own, Target(function, retries, timeout_s, signature, own_process))
+            self._add(own, Target(function, retries, time_limit_s(timeout_s), signature, own_process))
             if every is not None:
                 queue.every(every, scheduled, unique=own, tz=tz, priority=priority)
             return JobFunction(queue, function, own, signature, options)

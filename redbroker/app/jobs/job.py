@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any, Protocol
 
-from redbroker.app.jobs.durations import MAX_MS, Duration, in_ms
+from redbroker.base.durations import MAX_MS, Duration, in_ms
 from redbroker.base.types import record_name
 from redbroker.client.serializers import JSON
 from redbroker.client.types import ConsumerRecord

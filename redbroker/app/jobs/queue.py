@@ -27,7 +27,6 @@ from typing_extensions import TypeVar
 from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.blocking_queue import BlockingQueue
 from redbroker.app.jobs.declaration import FunctionDeclaration
-from redbroker.app.jobs.durations import Duration, in_ms
 from redbroker.app.jobs.job import ID, RESULT, UNIQUE, result_keep_ms
 from redbroker.app.jobs.job_results import result_type
 from redbroker.app.jobs.options import level_names
@@ -39,6 +38,7 @@ from redbroker.app.jobs.waiting_jobs import STORE_S, WaitingApp, WaitingJobs
 from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
 from redbroker.app.sending.handler_call import sends
 from redbroker.app.sending.outbox import DelayedJob
+from redbroker.base.durations import Duration, in_ms, in_seconds, time_limit_s
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import record_name
@@ -111,10 +111,11 @@ class Queue(Generic[V]):
             print(await (await emails.send({"to": "ann"}, result=True)).result(timeout_s=10))
     """
 
-    def __init__(self, app: QueueApp, options: QueueOptions, concurrency: int | None, drain_s: float | None) -> None:
+    def __init__(self, app: QueueApp, options: QueueOptions, concurrency: int | None, drain_s: Duration | None) -> None:
         self.app, self.options = app, options
         self._functions = Worker(
-            CONCURRENCY if concurrency is None else concurrency, DRAIN_S if drain_s is None else drain_s
+            CONCURRENCY if concurrency is None else concurrency,
+            DRAIN_S if drain_s is None else in_seconds("drain_s", drain_s),
         )
         self._is_for_functions = concurrency is not None or drain_s is not None
         self._waiting = WaitingJobs(app, options)
@@ -130,7 +131,7 @@ class Queue(Generic[V]):
     @checks_values
     def worker(
         self, function: Callable[..., Any] | None = None, /, *, concurrency: int = CONCURRENCY,
-        timeout_s: float | None = None, drain_s: float = DRAIN_S, own_process: bool = False,
+        timeout_s: Duration | None = None, drain_s: Duration = DRAIN_S, own_process: bool = False,
     ) -> Any:  # fmt: skip
         """Register a function for jobs. It is called with the value, and with a `Job` if it has such a parameter.
 
@@ -152,8 +153,8 @@ class Queue(Generic[V]):
                     f"concurrency and drain_s of queue {self.name!r} are for its functions. Fix: write them into"
                     " @queue.worker(…)."
                 )
-            target = Target(function, self.options.retry, timeout_s, own_process=own_process)
-            worker = Worker(concurrency, drain_s, {ONLY: target})
+            target = Target(function, self.options.retry, time_limit_s(timeout_s), own_process=own_process)
+            worker = Worker(concurrency, in_seconds("drain_s", drain_s), {ONLY: target})
             worker.check_annotation(self.options.value_type)
             self._register(worker)
             return function
@@ -197,7 +198,7 @@ class Queue(Generic[V]):
         """Send a job, and return when it is stored. Raises `DeliveryError` if that fails.
 
         key, headers  of the job's record. The worker receives them, too
-        delay, at     when the job can start: after "30s", "2m" or a number of seconds, or at a time with a time zone
+        delay, at     when the job can start: after a duration such as "30s", or at a time with a time zone
         unique        store nothing if there is a job with this text and priority that is not finished. See also
                       `cancel`
         priority      high, normal or low, if the queue has priorities

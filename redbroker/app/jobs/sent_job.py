@@ -19,7 +19,7 @@ from typing_extensions import TypeVar
 from redbroker.app.jobs.awaited_job import AwaitedJob, cancelled, lost
 from redbroker.app.jobs.job_results import JobError, decode_result, has_succeeded
 from redbroker.app.jobs.repeated import repeated
-from redbroker.base.arguments import check_numbers
+from redbroker.base.durations import Duration, time_left_s
 from redbroker.client.serializers import JSON, reason
 from redbroker.engine.shares.delayed import ID_CHARACTERS, Place, new_id, own_key
 from redbroker.engine.shares.results import TTL_MS
@@ -133,7 +133,7 @@ class SentJob(Generic[R]):
         self.id, self.is_new = id, is_new
         self._app, self._queue, self._function, self._awaited = app, queue, function, awaited
 
-    async def result(self, timeout_s: float = 30.0) -> R:
+    async def result(self, timeout_s: Duration = 30.0) -> R:
         """What the worker's function returned. Raises JobError if the job failed for the last time, or TimeoutError.
 
         JobError also says if no result can come any more, for example because the job was cancelled.
@@ -142,7 +142,7 @@ class SentJob(Generic[R]):
         Otherwise it has the types of JSON. It is stored for an hour, unless `result=` was another duration.
         """
         app = self._running_app()
-        check_numbers(timeout_s=timeout_s)
+        timeout_s = time_left_s("timeout_s", timeout_s)
         if (results := app.results) is not None and self.id in results.ids:
             raise RuntimeError(
                 "The job is stored when the handler has returned (exactly_once=True), so it cannot wait for the result."
@@ -276,11 +276,10 @@ class BlockingSentJob(Generic[R]):
         self._app, self._job = app, job
         self.id, self.is_new = job.id, job.is_new
 
-    def result(self, timeout_s: float = 30.0) -> R:
+    def result(self, timeout_s: Duration = 30.0) -> R:
         """What the worker's function returned, as `SentJob.result`."""
-        check_numbers(timeout_s=timeout_s)
-        end_s = time.monotonic() + timeout_s
-        return self._app.calls.run(lambda: self._job.result(max(0.0, end_s - time.monotonic())), only_reads=True)
+        end_s = time.monotonic() + time_left_s("timeout_s", timeout_s)
+        return self._app.calls.run(lambda: self._job.result(end_s - time.monotonic()), only_reads=True)
 
     def status(self) -> JobStatus | None:
         """The state of the job, as `SentJob.status`."""

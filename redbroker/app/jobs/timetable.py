@@ -6,8 +6,8 @@ next_ms("15m", "UTC", now_ms)                       0:00, 0:15, 0:30, …
 
 from __future__ import annotations
 
-from redbroker.app.jobs.durations import Duration, in_ms
 from redbroker.base.arguments import zone
+from redbroker.base.durations import Duration, in_ms
 from redbroker.base.units import time_ms
 
 __all__ = ["next_ms", "text_of", "times_of"]

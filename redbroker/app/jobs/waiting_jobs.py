@@ -28,8 +28,8 @@ from redbroker.wire.records import Record, build_batch, iter_records
 
 if TYPE_CHECKING:
     from redbroker.app.config import AppConfig
-    from redbroker.app.jobs.durations import Duration
     from redbroker.app.jobs.options import QueueOptions
+    from redbroker.base.durations import Duration
     from redbroker.client.clock import Clock
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.engine import Engine

@@ -37,9 +37,6 @@ class Target:
     own_process: bool = False
 
     def __post_init__(self) -> None:
-        check_numbers(timeout_s=self.timeout_s)
-        if self.timeout_s is not None and self.timeout_s <= 0:
-            raise ValueError(f"timeout_s = {self.timeout_s} is wrong: above 0.")
         if not isinstance(self.retry, Retry):
             raise TypeError(f"retry = {self.retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
         if not isinstance(self.own_process, bool):
@@ -61,11 +58,9 @@ class Worker:
     targets: dict[str, Target] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        check_numbers(concurrency=self.concurrency, drain_s=self.drain_s)
+        check_numbers(concurrency=self.concurrency)
         if not 1 <= self.concurrency <= CONCURRENCY_MAX:
             raise ValueError(f"concurrency = {self.concurrency} is wrong: 1 to {CONCURRENCY_MAX}.")
-        if self.drain_s < 0:
-            raise ValueError(f"drain_s = {self.drain_s} is wrong: 0 or more.")
 
     @property
     def attempts(self) -> tuple[int, int]:

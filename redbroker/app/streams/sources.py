@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
 
 from typing_extensions import TypeVar
@@ -16,15 +16,15 @@ from redbroker.app.streams.failures import check_failures
 from redbroker.app.typed_topic import TypedTopic
 from redbroker.app.values.encoding import undeclared_serdes
 from redbroker.base.background import running_loop
+from redbroker.base.durations import Span
 from redbroker.client.connection import Connection
 from redbroker.settings.config import SettingsError
-from redbroker.streams.durations import in_ms
 from redbroker.streams.flow import add_source
 from redbroker.streams.global_table import GlobalTable
 from redbroker.streams.query import Query, StoreReads, Stores
 from redbroker.streams.stream import Stream
 from redbroker.streams.table import Table, to_table, versioned_table
-from redbroker.streams.topology import OnFailure, Topology, wrong
+from redbroker.streams.topology import OnFailure, Topology, checked_ms, wrong
 from redbroker.streams.values.serdes import Serde
 
 if TYPE_CHECKING:
@@ -54,8 +54,8 @@ class GlobalTableOptions(StreamOptions, total=False):
 class TableOptions(GlobalTableOptions, total=False):
     """The same for `RedBroker.table`."""
 
-    ttl: timedelta | None
-    history: timedelta | None
+    ttl: Span | None
+    history: Span | None
 
 
 class StreamSources(ABC):
@@ -110,8 +110,8 @@ class StreamSources(ABC):
     def table(
         self, topic: str, *, key: Any = str, value: Any = Any, store: str | None = None,
         timestamp: Callable[[Any], int | datetime] | None = None, partitions: int | None = None,
-        on_failure: OnFailure | None = None, dlq: str | None = None, ttl: timedelta | None = None,
-        history: timedelta | None = None,
+        on_failure: OnFailure | None = None, dlq: str | None = None, ttl: Span | None = None,
+        history: Span | None = None,
     ) -> Table[Any, Any]:  # fmt: skip
         """Return the latest value of each key of a topic, for joins, `filter`, `group_by` and more.
 
@@ -131,7 +131,7 @@ class StreamSources(ABC):
             return to_table(records, store or topic, ttl=ttl)
         if ttl is not None:
             raise wrong("ttl= and history= cannot be combined. Fix: remove one of them")
-        return versioned_table(records, store or topic, in_ms("history", history))
+        return versioned_table(records, store or topic, checked_ms("history", history))
 
     @overload
     def global_table(

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from redbroker.app.jobs.options import level_names
 from redbroker.app.jobs.signature import function_of
 from redbroker.app.testing.blocking_test import BlockingAppTest
+from redbroker.base.durations import LONGEST_MS, Duration, in_ms
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.client.clock import Clock, ManualClock
@@ -179,15 +180,16 @@ class AppTest:
         await self.settle()
         return sent
 
-    async def advance(self, seconds: float) -> None:
+    async def advance(self, seconds: Duration) -> None:
         """Move the clock. Each retry and each time limit on the way happens at its own time.
 
         What can run now finishes first. A handler that still runs after `STEP_S` of real time does not hold the clock
         back.
         """
+        ms = in_ms("seconds", seconds, most_ms=LONGEST_MS)
         await self._wait_until(self._all_submitted)
         step_s = await self._finish_step(STEP_S)
-        end_ms = self.clock.now_ms() + round(seconds * 1000)
+        end_ms = self.clock.now_ms() + ms
         while (due_ms := await self._next_due_ms()) is not None and due_ms < end_ms:
             self._move_clock(due_ms)
             step_s = await self._finish_step(step_s)

@@ -27,6 +27,7 @@ from redbroker.base.background import running_loop
 if TYPE_CHECKING:
     from redbroker.app.jobs.function import JobFunction
     from redbroker.app.runners import Runner
+    from redbroker.base.durations import Duration
     from redbroker.client.clock import ManualClock
     from redbroker.client.types import ConsumerRecord, Sent
 
@@ -46,7 +47,7 @@ class AsyncTest(Protocol):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None: ...
     async def send(self, topic: str, value: Any, *, key: Any, headers: Any, timestamp_ms: int | None) -> Sent: ...
-    async def advance(self, seconds: float) -> None: ...
+    async def advance(self, seconds: Duration) -> None: ...
     async def settle(self) -> None: ...
     async def records(self, topic: str) -> list[ConsumerRecord]: ...
     async def sent(self, topic: str) -> list[Any]: ...
@@ -85,7 +86,7 @@ class BlockingAppTest:
         """Run all jobs and handlers that are due, also for what they send."""
         self._run(self._test.settle)
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: Duration) -> None:
         """Move the clock. Each retry and each delayed job on the way runs at its own time."""
         self._run(lambda: self._test.advance(seconds))
 

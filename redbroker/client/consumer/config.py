@@ -11,6 +11,7 @@ from pydantic_core import PydanticCustomError
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.base.units import time_ms
 from redbroker.client.config import ClientConfig
 from redbroker.engine.metadata.topic import check_name
 
@@ -46,7 +47,8 @@ class ConsumerConfig(ClientConfig):
     auto_offset_reset: str = Field(
         "latest",
         description="Where to start without a committed offset, or if its record was deleted: earliest, latest,"
-        " by_duration:PT1H (records of the last hour; ISO 8601) or none (an error). Default in an app: earliest.",
+        " by_duration:1h or by_duration:PT1H (records of the last hour) or none (an error). Default in an app:"
+        " earliest.",
     )
     enable_auto_commit: bool = Field(True, description="Commit finished records automatically.")
     auto_commit_interval_ms: int = Field(5_000, ge=10, description="Time between automatic commits.")
@@ -111,10 +113,12 @@ class ConsumerConfig(ClientConfig):
 
 
 def _duration_ms(policy: str) -> int | None:
-    """Return the ms of `by_duration:P…` (KIP-1106); None for other values and negative durations."""
+    """Return the ms of `by_duration:PT1H` (KIP-1106) or `by_duration:1h`; None for other values and negative ones."""
     kind, _, duration = policy.partition(":")
-    if kind != "by_duration" or not duration.startswith("P"):
+    if kind != "by_duration":
         return None
+    if not duration.startswith("P"):
+        return time_ms(duration)
     try:
         ago = DURATION.validate_python(duration)
     except ValidationError:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 import anyio
 
 from redbroker.base.background import stop
+from redbroker.base.durations import Duration, time_left_s
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
@@ -278,7 +279,7 @@ class Consumer:
         buffer.index = (index := buffer.index) + 1
         return buffer.records[index]
 
-    async def getmany(self, max_records: int | None = None, timeout_ms: float = 1_000) -> list[ConsumerRecord]:
+    async def getmany(self, max_records: int | None = None, timeout_ms: Duration = 1_000) -> list[ConsumerRecord]:
         """Return up to `max_records` (default: `max_poll_records`), in order per partition.
 
         Waits up to `timeout_ms` for the first record. The list is empty if none has arrived.
@@ -294,20 +295,24 @@ class Consumer:
             found += buffer.take(most - len(found))
         return found
 
-    async def getchunk(self, timeout_ms: float = 1_000) -> Sequence[ConsumerRecord]:
+    async def getchunk(self, timeout_ms: Duration = 1_000) -> Sequence[ConsumerRecord]:
         """Return some records of one partition, as many as are decoded together. Otherwise the same as `getmany`."""
         if not await self._poll(timeout_ms):
             return ()
         return self._buffer.take(len(self._buffer.records))
 
-    async def _poll(self, timeout_ms: float) -> bool:
+    async def _poll(self, timeout_ms: Duration) -> bool:
         """Finish the polled records, and wait until the buffer has others; False after the timeout."""
+        if (type(timeout_ms) is int or type(timeout_ms) is float) and timeout_ms >= 0:  # saves a call for each poll
+            timeout_s = timeout_ms / 1000
+        else:
+            timeout_s = time_left_s("timeout_ms", timeout_ms)
         self._check_polls()
         buffer = self._buffer
         buffer.finish_polled()
         await self._yield()
         ready = buffer.index < len(buffer.records) and not (self.membership is not None and self.membership.overdue)
-        return ready or await self._wait_for_records(timeout_ms / 1000)
+        return ready or await self._wait_for_records(timeout_s)
 
     def transactions(self, producer: Producer, max_records: int | None = None) -> WorkLoop:
         """Read records, send others, and commit both together: each record has its effect exactly once.
@@ -456,14 +461,14 @@ class Consumer:
 
     # --- commits -------------------------------------------------------------------------------------------------
 
-    async def commit(self, offsets: Offsets | None = None, *, timeout_ms: float | None = None) -> None:
+    async def commit(self, offsets: Offsets | None = None, *, timeout_ms: Duration | None = None) -> None:
         """Commit these offsets; without arguments, the positions of all partitions.
 
         An offset is that of the next record to read. If the group has moved the partition to another member, the commit
         is rejected (STALE_MEMBER_EPOCH). While Redis is unreachable, the commit is retried for `timeout_ms` (default:
         `default_api_timeout_ms`); then it raises REQUEST_TIMED_OUT.
         """
-        await self.commits.commit(offsets, timeout_ms)
+        await self.commits.commit(offsets, None if timeout_ms is None else time_left_s("timeout_ms", timeout_ms) * 1000)
 
     def commit_nowait(self, offsets: Offsets | None = None) -> asyncio.Task[None]:
         """Start a `commit` in the background. If it fails, the error is logged.

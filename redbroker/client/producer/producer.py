@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Unpack
 from uuid import uuid4
 
+from redbroker.base.durations import Duration, time_left_s
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
@@ -100,17 +101,18 @@ class Producer:
     ) -> None:
         await self.close()
 
-    async def close(self, timeout_s: float | None = None) -> None:
+    async def close(self, timeout_s: Duration | None = None) -> None:
         """Reject new records, deliver the accepted ones, and close the connection if it is the producer's own.
 
         A record that is not stored within `timeout_s` fails with REQUEST_TIMED_OUT. The default is
         `delivery_timeout_ms` and 5 s. If `close` is cancelled, all of them fail at once.
         """
+        if timeout_s is None:
+            timeout_s = self.config.delivery_timeout_ms / 1000 + CLOSE_MARGIN_S
+        timeout_s = time_left_s("timeout_s", timeout_s)
         stack, self._stack = self._stack, None
         if stack is None:
             return
-        if timeout_s is None:
-            timeout_s = self.config.delivery_timeout_ms / 1000 + CLOSE_MARGIN_S
         try:
             with contextlib.suppress(TimeoutError, KafkaError):
                 async with timeout(timeout_s):
@@ -285,11 +287,12 @@ class Producer:
         with self._state.flushing():
             await self._pool.wait(min(self._pool.size, max(self._rejected_bytes, 1)))
 
-    async def flush(self, timeout_s: float | None = None) -> None:
+    async def flush(self, timeout_s: Duration | None = None) -> None:
         """Send all batches now, and wait until every accepted record is stored or has failed.
 
         Raises REQUEST_TIMED_OUT after `timeout_s`; by default, `delivery_timeout_ms` limits the wait.
         """
+        timeout_s = None if timeout_s is None else time_left_s("timeout_s", timeout_s)
         state = self._state
         with state.flushing():
             try:

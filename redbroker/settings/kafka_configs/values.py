@@ -10,11 +10,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from datetime import timedelta
 from itertools import dropwhile
 from typing import TypeVar
 
+from redbroker.base.durations import Span, in_unit
 from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean
-from redbroker.base.units import SIZES, TIMES, size_bytes, time_ms
+from redbroker.base.units import SIZES, TIMES, size_bytes
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, RULES, TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.types import (
     LONG_MAX,
@@ -37,28 +39,30 @@ TYPES: Mapping[ConfigType, Callable[[str], int | bool | str]] = {ConfigType.INT:
 """How settings are read from group configs. The other types are texts."""
 
 UNITS = {
-    "ms": (time_ms, f" of milliseconds. Commands and the SDK also accept {TIMES}"),
-    "bytes": (size_bytes, f" of bytes. Commands and the SDK also accept {SIZES}"),
+    "ms": f" of milliseconds. Commands and the SDK also accept {TIMES}",
+    "bytes": f" of bytes. Commands and the SDK also accept {SIZES}",
 }
-"""The last part of a config's name: how its values are read, and the end of the error for others."""
+"""The end of the error for a wrong text, by the last part of a config's name."""
 
-ConfigValue = str | int | float | Sequence[str]
-"""Python types that a config accepts. They are stored as strings, as in Kafka."""
+ConfigValue = str | int | float | timedelta | Sequence[str]
+"""Python types that a config accepts. They are stored as strings, as in Kafka: see `without_units`."""
 
 
 # --- parse ----------------------------------------------------------------------------------------------------
 
 
 def without_units(configs: Mapping[str, T]) -> dict[str, T | str]:
-    """Return the configs with milliseconds and bytes, as Kafka has them, for `7d` and `512MiB`.
+    """Return the configs with milliseconds and bytes, as Kafka has them, for `7d`, a timedelta and `512MiB`.
 
-    Commands, the console and the SDK accept units. Kafka's protocol has none.
+    Commands, the console and the SDK accept units. Kafka's protocol has none. Wrong values stay as they are.
     """
-    found = {}
+    found = dict[str, T | str](configs)
     for name, value in configs.items():
-        reader, _ = UNITS.get(name.rpartition(".")[2], (None, ""))
-        number = reader(value) if reader and isinstance(value, str) else None
-        found[name] = value if number is None else str(number)
+        with suppress(ValueError):
+            if name.endswith(".ms") and isinstance(value, Span):
+                found[name] = str(in_unit(value, "milliseconds"))
+            elif name.endswith(".bytes") and isinstance(value, str) and (nbytes := size_bytes(value)) is not None:
+                found[name] = str(nbytes)
     return found
 
 
@@ -159,12 +163,14 @@ def _parse(table: Mapping[str, Config], kind: str, name: str, value: ConfigValue
     except ValueError as reason:
         shown, sentence = f"{value!r:.100}", str(reason)
         if sentence == NO_WHOLE_NUMBER and isinstance(value, str):
-            sentence += UNITS.get(name.rpartition(".")[2], (None, ""))[1]
+            sentence += UNITS.get(name.rpartition(".")[2], "")
+        elif isinstance(value, timedelta) and name.endswith(".ms"):  # `without_units` has converted all others
+            sentence = 'expected 0, or at least "1ms"'
         raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} = {shown} is wrong: {sentence}.") from None
 
 
 def as_text(value: object) -> str:
-    """Return a value as Kafka writes it. Raises ValueError for other types than `ConfigValue`."""
+    """Return a value as Kafka writes it. Raises ValueError for a type that Kafka does not have."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, str | int | float):

@@ -261,7 +261,7 @@ def with_batch(numbers: Any, ctx: BatchContext) -> None: ...
         ({"batch": True}, print, "as in batch=500"),
         ({"batch": "500"}, print, "it is a whole number"),
         ({"batch_wait": "1s"}, print, "Fix: add batch=500"),
-        ({"batch": 5, "batch_wait": "soon"}, print, 'Write batch_wait="30s"'),
+        ({"batch": 5, "batch_wait": "soon"}, print, "batch_wait = 'soon' is wrong: expected a time"),
         ({"batch": 5, "parallel_by_key": 2}, print, "Fix: remove parallel_by_key"),
         ({"batch": 5}, single, r"takes int, but a batch is a list\[int\]. Fix: annotate it with list\[int\]"),
         ({"batch": 5}, texts, r"takes list\[str\]"),

@@ -259,9 +259,9 @@ async def test_wrong_texts_for_unique_are_rejected(unique: Any) -> None:
 
 def test_wrong_arguments_are_rejected() -> None:
     app = RedBroker("redis://localhost:1")
-    with pytest.raises(ValueError, match=r'lock = .two. is wrong\. Write lock="30s"'):
+    with pytest.raises(ValueError, match="lock = 'two' is wrong: expected a time with a unit"):
         app.queue("emails", lock="two")
-    with pytest.raises(ValueError, match=r"lock = 0\.5 is too short: at least 1 s"):
+    with pytest.raises(ValueError, match=r'lock = 0\.5 is wrong: the minimum is "1s"'):
         app.queue("emails", lock=0.5)
     with pytest.raises(TypeError, match=r"retry = 3 is wrong: it is a Retry, as in Retry\(attempts=3\)"):
         app.queue("emails", retry=3)  # type: ignore[arg-type]

@@ -45,8 +45,8 @@ def test_intervals_are_the_same_in_each_process(every: Any) -> None:
     [
         ("61 3 * * *", "UTC", r'Write it as for cron: every="0 3 \* \* \*" is each day at 3:00'),
         ("0 3 30 2 *", "UTC", "every = '0 3 30 2 \\*' is wrong"),
-        ("daily", "UTC", 'Write every="30s"'),
-        ("10ms", "UTC", "too short: at least 1 s"),
+        ("daily", "UTC", "every = 'daily' is wrong: expected a time"),
+        ("10ms", "UTC", 'the minimum is "1s"'),
         ("0 3 * * *", "Berlin", r'tz = .Berlin. is not a time zone\. Write it as tz="Europe/Berlin"'),
     ],
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import date
 from typing import Any
 
 import pytest
@@ -81,7 +81,7 @@ def test_values_can_have_python_types(name, value, stored):
         (True, "retention.ms = True is wrong: expected a whole number."),
         (b"5", "retention.ms = b'5' is wrong: expected a string, a number, a boolean or a list of strings."),
         ([5], "retention.ms = [5] is wrong: expected a string, a number, a boolean or a list of strings."),
-        (timedelta(days=1), "retention.ms = datetime.timedelta(days=1) is wrong: expected a string, a number,"
+        (date(2026, 1, 1), "retention.ms = datetime.date(2026, 1, 1) is wrong: expected a string, a number,"
                             " a boolean or a list of strings."),
     ],
 )  # fmt: skip

@@ -84,7 +84,7 @@ async def test_a_repartitioned_stream_gets_as_many_partitions_as_the_topic_that_
         ({}, "needs a window. Fix: join"),
         ({"within": SECOND, "how": "right"}, "how='right' is not possible with a stream"),
         ({"before": SECOND, "after": -2 * SECOND}, "leave no time for partners"),
-        ({"within": 5}, "within=5 has no unit"),
+        ({"within": 5}, "within = 5 is wrong: it has no unit"),
         ({"within": SECOND, "on": str}, "a join with a stream has no on="),
     ],
 )

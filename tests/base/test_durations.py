@@ -1,0 +1,500 @@
+"""Each duration of the SDK can be a text, a timedelta or a number. The arguments and settings are found by reflection.
+
+A row of `ARGUMENTS` passes a duration to one argument, and returns the seconds that take effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import functools
+import inspect
+import math
+import re
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+import redbroker
+from redbroker import KafkaError, RedBroker, Retry, SettingsError, TryAgain, hopping, session, sliding, tumbling
+from redbroker.app.jobs.blocking_queue import SendOptions
+from redbroker.app.jobs.job import result_ms
+from redbroker.base.durations import in_ms, in_seconds, time_left_s
+from redbroker.base.timeouts import timeout
+from redbroker.client import blocking, keywords
+from redbroker.client.clock import ManualClock
+from redbroker.client.config import STORAGE_SETTINGS, configure
+from redbroker.engine.shares.results import Results
+from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
+from tests.interface.sdk import calls
+from tests.interface.settings import CLIENTS
+from tests.support.pyright import pyright
+from tests.support.servers import Server
+from tests.support.tools import fetched
+from tests.support.type_checker import mypy_report
+
+SECONDS = 42
+SPANS = ("42s", "0.7m", "42000 ms", timedelta(seconds=SECONDS))
+WRONG = (True, math.nan, "42", "soon", "1M", "-1s", "9" * 18 + "w", b"42s")
+TIMED = re.compile(r"\b(float|timedelta|Duration|Span)\b")
+UNIT = re.compile(r"(^|[_.])(ms|s|seconds|minutes|hours)($|[_.])")
+NO_DURATIONS = {
+    *("timestamp_ms", "time_ms", "due_ms", "first_ms", "last_ms", "start_ms", "end_ms"),  # points in time
+    *("factor", "lag_s", "trim_entries_per_s"),  # a ratio, a result and a rate
+}
+
+Effect = Callable[[Any], float]
+
+
+def arguments() -> dict[str, str]:
+    """The annotation of each public argument that is a duration by its name or its type."""
+    found = {}
+    for call, function in calls():
+        kinds = {name: str(each.annotation) for name, each in inspect.signature(function).parameters.items()}
+        if "SendOptions" in kinds.get("options", ""):
+            kinds |= {name: kind.__forward_arg__ for name, kind in SendOptions.__annotations__.items()}
+        for name, kind in kinds.items():
+            if (TIMED.search(kind) or UNIT.search(name)) and name not in NO_DURATIONS:
+                found[f"{call}({name})"] = kind
+    return found
+
+
+# --- effects --------------------------------------------------------------------------------------------------------
+
+
+def handle(value: Any) -> None: ...
+
+
+def subscription(**options: Any) -> Any:
+    app = RedBroker()
+    app.topic("t").subscribe(group="g", **options)(handle)
+    return app.subscriptions[0]
+
+
+def worker(**options: Any) -> Any:
+    queue = RedBroker().queue("q")
+    queue.worker(**options)(handle)
+    return queue.workers[0]
+
+
+def functions(drain_s: Any = None, **options: Any) -> Any:
+    queue = RedBroker().queue("q", drain_s=drain_s)
+    queue.function(name="f", **options)(lambda: None)
+    return queue.workers[0]
+
+
+def job(way: str, name: str, duration: Any) -> float:
+    """The delay of a job, the time between two of a schedule, or how long its result is kept."""
+    app, times_ms = RedBroker(), []
+    queue, options = app.queue("q"), {name: duration}
+
+    async def work() -> None:
+        times_ms.append(app.clock.now_ms())
+
+    async def work_on(value: bytes) -> None:
+        await work()
+
+    if way.startswith(("Queue", "BlockingQueue")):
+        queue.worker(work_on)
+    else:
+        function = queue.function(**(options if way == "FunctionDeclaration.__call__" else {}))(work)
+    if way == "Queue.every":
+        queue.every(duration, b"", unique="u")
+    if name == "every":
+        options["unique"] = "u"
+
+    async def run() -> float:
+        async with app.test() as t:
+            start_ms = t.clock.now_ms()
+            if way == "Queue.send":
+                await queue.send(b"", **options)
+            elif way == "BlockingQueue.send":
+                await asyncio.to_thread(queue.blocking.send, b"", **options)
+            elif way == "JobFunction.options":
+                await function.options(**options).send()
+            elif way == "FunctionSender.options":
+                await function.options().options(**options).send()
+            elif name == "result":
+                await function.send()
+            if name == "result":
+                return result_ms((await t.records("q"))[0]) / 1000
+            await t.advance(100)
+            return (times_ms[-1] - [start_ms, *times_ms][-2]) / 1000
+
+    return asyncio.run(run())
+
+
+def result_wait(is_blocking: bool, duration: Any) -> float:
+    app = RedBroker()
+    queue = app.queue("q")
+
+    async def run() -> None:
+        async with app.test():
+            sent = await queue.send(b"", result=True)
+            with pytest.raises(TimeoutError):
+                await (asyncio.to_thread(sent.blocking.result, duration) if is_blocking else sent.result(duration))
+
+    with mock.patch.object(Results, "wait", return_value=None) as wait:
+        with mock.patch("redbroker.app.jobs.sent_job.time", monotonic=lambda: 0.0):
+            asyncio.run(run())
+        return wait.call_args.args[1]
+
+
+def advanced(duration: Any) -> float:
+    async def run() -> float:
+        async with RedBroker().test() as t:
+            start_ms = t.clock.now_ms()
+            await t.advance(duration)
+            return (t.clock.now_ms() - start_ms) / 1000
+
+    return asyncio.run(run())
+
+
+def advanced_without_async(duration: Any) -> float:
+    with RedBroker().test() as t:
+        start_ms = t.clock.now_ms()
+        t.advance(duration)
+        return (t.clock.now_ms() - start_ms) / 1000
+
+
+def on_clock(method: str, duration: Any) -> float:
+    """The seconds by which a clock has moved when the call ends."""
+    clock = ManualClock(0)
+
+    async def call() -> None:
+        if method == "advance":
+            clock.advance(duration)
+        elif method == "timeout":
+            with contextlib.suppress(TimeoutError):
+                async with clock.timeout(duration):
+                    await asyncio.Event().wait()
+        else:
+            await getattr(clock, method)(duration)
+
+    async def run() -> float:
+        task = asyncio.create_task(call())
+        while True:
+            for _ in range(5):
+                await asyncio.sleep(0)
+            if task.done() or clock.now_s() > 100:
+                task.result()
+                return clock.now_s()
+            clock.advance(0.5)
+
+    return asyncio.run(run())
+
+
+def client_wait(call: str, name: str, duration: Any) -> float:
+    """The first timeout that a method of a client starts. A poll ends at once."""
+    *is_blocking, kind, method = call.split(".")
+    module = {"getmany": "consumer.consumer", "getchunk": "consumer.consumer", "commit": "consumer.commits"}
+    is_poll = method.startswith("get")
+    spy = mock.patch(
+        f"redbroker.client.{module.get(method, 'producer.producer')}.timeout",
+        side_effect=lambda seconds: timeout(0 if is_poll else seconds),
+    )
+    client = getattr(blocking if is_blocking else redbroker, kind)(**({"group_id": "g"} if kind == "Consumer" else {}))
+
+    async def run() -> float:
+        async with client:
+            if is_poll:
+                client.subscribe(["t"])
+            with spy as started:
+                await getattr(client, method)(**{name: duration})
+            return started.call_args_list[0].args[0]
+
+    if not is_blocking:
+        return asyncio.run(run())
+    with client:
+        if is_poll:
+            client.subscribe(["t"])
+        with spy as started:
+            getattr(client, method)(**{name: duration})
+        return started.call_args_list[0].args[0]
+
+
+def numbers_in(value: Any) -> Iterator[float]:
+    """The numbers with which a function creates an operator."""
+    if type(value) in (int, float):
+        yield value
+    elif inspect.isfunction(value):
+        yield from numbers_in(tuple(inspect.getclosurevars(value).nonlocals.values()))
+    elif isinstance(value, functools.partial):
+        yield from numbers_in(tuple(value.keywords.values()))
+    elif isinstance(value, tuple):
+        yield from (number for each in value for number in numbers_in(each))
+    elif type(value).__name__ == "Aggregation":
+        yield from numbers_in(tuple(getattr(value, each.name) for each in dataclasses.fields(value)))
+
+
+def built(build: Callable[[Any, Any], object], duration: Any) -> Any:
+    app = RedBroker(application_id="shop")
+    build(app, duration)
+    return app.topology
+
+
+def in_topology(build: Callable[[Any, Any], object], duration: Any) -> float:
+    """The longest time that an operator gets."""
+    return max(numbers_in(tuple((each.make, each.idle_ms) for each in built(build, duration).nodes))) / 1000
+
+
+def grouped(app: Any) -> Any:
+    return app.stream("s").group_by_key()
+
+
+def join(app: Any, **window: Any) -> Any:
+    return app.stream("s").join(app.stream("other"), lambda left, right: left, **{"within": "1s", **window})
+
+
+def process(key: Any, value: Any, ctx: Any) -> None: ...
+
+
+WINDOWS: dict[str, tuple[Callable[[Any], Any], str]] = {
+    "tumbling(size)": (tumbling, "size_ms"),
+    "tumbling(grace)": (lambda d: tumbling("1s", grace=d), "grace_ms"),
+    "hopping(size)": (lambda d: hopping(d, "1s"), "size_ms"),
+    "hopping(advance)": (lambda d: hopping("1h", d), "advance_ms"),
+    "hopping(grace)": (lambda d: hopping("2s", "1s", grace=d), "grace_ms"),
+    "sliding(difference)": (sliding, "difference_ms"),
+    "sliding(grace)": (lambda d: sliding("1s", grace=d), "grace_ms"),
+    "session(gap)": (session, "gap_ms"),
+    "session(grace)": (lambda d: session("1s", grace=d), "grace_ms"),
+}
+TOPOLOGIES: dict[str, Callable[[Any, Any], object]] = {
+    "RedBroker.table(ttl)": lambda app, d: app.table("t", ttl=d),
+    "RedBroker.table(history)": lambda app, d: app.table("t", history=d),
+    "Stream.to_table(ttl)": lambda app, d: app.stream("s").to_table(ttl=d),
+    "Stream.process(idle)": lambda app, d: app.stream("s").process(process, idle=d),
+    "Stream.join(within)": lambda app, d: join(app, within=d),
+    "Stream.join(before)": lambda app, d: join(app, before=d, after="0s"),
+    "Stream.join(after)": lambda app, d: join(app, after=d, before="0s"),
+    "Stream.join(grace)": lambda app, d: join(app, grace=d),
+    "Stream.join(idle)": lambda app, d: join(app, idle=d),
+    "Grouped.count(ttl)": lambda app, d: grouped(app).count(ttl=d),
+    "Grouped.reduce(ttl)": lambda app, d: grouped(app).reduce(max, ttl=d),
+    "Grouped.aggregate(ttl)": lambda app, d: grouped(app).aggregate(int, lambda value, total: total, ttl=d),
+    "Grouped.process(idle)": lambda app, d: grouped(app).process(process, idle=d),
+    "Grouped.windowed_by(retention)": lambda app, d: grouped(app).windowed_by(tumbling("1s"), retention=d).count(),
+    "Grouped.windowed_by(idle)": lambda app, d: grouped(app).windowed_by(tumbling("1s"), idle=d).count(),
+}
+CLIENT_WAITS = {
+    "Consumer.getmany": "timeout_ms", "Consumer.getchunk": "timeout_ms", "Consumer.commit": "timeout_ms",
+    "Producer.flush": "timeout_s", "Producer.close": "timeout_s", "blocking.Consumer.getmany": "timeout_ms",
+    "blocking.Consumer.getchunk": "timeout_ms", "blocking.Consumer.commit": "timeout_ms",
+    "blocking.Producer.flush": "timeout_s",
+}  # fmt: skip
+JOBS = {
+    "Queue.send": "delay result every", "BlockingQueue.send": "delay result every", "Queue.every": "every",
+    "JobFunction.options": "delay result every", "FunctionSender.options": "delay result every",
+    "FunctionDeclaration.__call__": "result every",
+}  # fmt: skip
+ARGUMENTS: dict[str, Effect] = {
+    "Retry(backoff_s)": lambda d: Retry(backoff_s=d).backoff_s,
+    "Retry(backoff_max_s)": lambda d: Retry(backoff_max_s=d).pause_s(19),
+    "TryAgain(delay)": lambda d: TryAgain(d).delay_ms / 1000,
+    "TypedTopic.subscribe(timeout_s)": lambda d: subscription(timeout_s=d).timeout_s,
+    "TypedTopic.subscribe(drain_s)": lambda d: subscription(drain_s=d).drain_s,
+    "TypedTopic.subscribe(stuck_after_s)": lambda d: subscription(stuck_after_s=d).stuck_after_s,
+    "TypedTopic.subscribe(batch_wait)": lambda d: subscription(batch=5, batch_wait=d).batch_wait_ms / 1000,
+    "RedBroker.queue(lock)": lambda d: RedBroker().queue("q", lock=d).options.lock_ms / 1000,
+    "RedBroker.queue(keep)": lambda d: RedBroker().queue("q", keep=d).options.keep_ms / 1000,
+    "RedBroker.queue(drain_s)": lambda d: functions(drain_s=d).drain_s,
+    "Queue.worker(drain_s)": lambda d: worker(drain_s=d).drain_s,
+    "Queue.worker(timeout_s)": lambda d: worker(timeout_s=d).targets[""].timeout_s,
+    "FunctionDeclaration.__call__(timeout_s)": lambda d: functions(timeout_s=d).targets["f"].timeout_s,
+    "SentJob.result(timeout_s)": functools.partial(result_wait, False),
+    "BlockingSentJob.result(timeout_s)": functools.partial(result_wait, True),
+    "AppTest.advance(seconds)": advanced,
+    "BlockingAppTest.advance(seconds)": advanced_without_async,
+    **{
+        f"ManualClock.{method}(seconds)": functools.partial(on_clock, method)
+        for method in ("advance", "sleep", "sleep_at_least", "timeout")
+    },
+    **{f"{way}({name})": functools.partial(job, way, name) for way, names in JOBS.items() for name in names.split()},
+    **{f"{call}({name})": functools.partial(client_wait, call, name) for call, name in CLIENT_WAITS.items()},
+    **{place: lambda d, row=row: getattr(row[0](d), row[1]) / 1000 for place, row in WINDOWS.items()},
+    **{place: functools.partial(in_topology, build) for place, build in TOPOLOGIES.items()},
+}
+
+
+# --- arguments ------------------------------------------------------------------------------------------------------
+
+
+def test_the_table_has_each_duration_of_the_interface() -> None:
+    assert arguments().keys() == ARGUMENTS.keys()
+
+
+@pytest.mark.parametrize("place", ARGUMENTS)
+def test_an_argument_has_the_same_effect_however_it_is_written(place: str, request: pytest.FixtureRequest) -> None:
+    call, name = place[:-1].split("(")
+    if call in CLIENT_WAITS:
+        request.getfixturevalue("monkeypatch").setenv("REDBROKER_STORAGE_URL", request.getfixturevalue("valkey").url)
+    is_stream = place in WINDOWS or place in TOPOLOGIES
+    number = SECONDS * 1000 if name.endswith("_ms") else SECONDS
+    for duration in SPANS if is_stream else (*SPANS, number):
+        assert ARGUMENTS[place](duration) == SECONDS, duration
+    allowed = {"result": True, "before": "-1s", "after": "-1s"}.get(name)
+    for duration in (each for each in ((*WRONG, number) if is_stream else WRONG) if each != allowed):
+        with pytest.raises(KafkaError if is_stream else ValueError, match=rf"{name} ?= ?{re.escape(repr(duration))}"):
+            ARGUMENTS[place](duration)
+
+
+@pytest.mark.parametrize("place", [*WINDOWS, *TOPOLOGIES])
+def test_the_stored_description_is_the_same_however_a_duration_is_written(place: str) -> None:
+    build = TOPOLOGIES.get(place, lambda app, d: grouped(app).windowed_by(WINDOWS[place][0](d)).count())
+    assert len({built(build, each).describe("shop").model_dump_json() for each in SPANS}) == 1
+
+
+def test_stored_windows_are_described_as_before() -> None:
+    topology = built(lambda app, d: grouped(app).windowed_by(session(d)).count(store="visits"), "1.1s")
+    assert topology.describe().parts[0].stores["visits"].window == "session 1100"
+
+
+def test_one_side_of_a_join_can_be_negative() -> None:
+    assert in_topology(lambda app, d: join(app, before="-1m", after=d), "1m") == 60
+    with pytest.raises(KafkaError, match="leave no time for partners"):
+        built(lambda app, d: join(app, before="-1m", after=d), "59s")
+
+
+# --- settings and configs -------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_a_setting_has_the_same_value_however_it_is_written(client: str) -> None:
+    model = CLIENTS[client]
+    names = {*model.model_fields, *model.kafka_names, *STORAGE_SETTINGS} - model.unavailable.keys() - NO_DURATIONS
+    for name in filter(UNIT.search, names):
+        ours = model.kafka_names.get(name, name)
+        number, spans = (42, ("42m", timedelta(minutes=42))) if "minutes" in name else (SECONDS * 1000, SPANS)
+        for duration in (*spans, number, str(number)):
+            for given in ((None, {name: duration}), ({name.replace("_", "."): duration}, {})):
+                config, settings = configure(model, None, *given)
+                assert getattr(config if ours in model.model_fields else settings, ours) == number, (name, duration)
+        too_fine = () if ours == "linger_ms" else ("0.4ms", timedelta(microseconds=400))
+        for duration in (True, math.nan, "soon", "1M", "-1s", -1, timedelta(seconds=-1), *too_fine):
+            with pytest.raises(SettingsError, match=re.escape(f"{ours} = {duration!r} is wrong: ")):
+                configure(model, None, None, {name: duration})
+
+
+def test_a_batch_can_linger_for_less_than_a_millisecond() -> None:
+    for duration in (0.4, "0.4ms", timedelta(microseconds=400)):
+        assert redbroker.Producer(linger_ms=duration).config.linger_ms == 0.4
+
+
+def test_a_consumer_can_start_a_duration_ago() -> None:
+    for policy in ("by_duration:PT1H30M", "by_duration:1h30m"):
+        assert redbroker.Consumer(auto_offset_reset=policy).config.reset_duration_ms == 5_400_000
+
+
+async def test_a_topic_config_has_the_same_value_however_it_is_written(valkey: Server) -> None:
+    names = list(filter(UNIT.search, TOPIC_CONFIGS))
+    stored = dict.fromkeys(names, "42000")
+    async with redbroker.Admin(valkey.url) as admin:
+        for number, duration in enumerate((*SPANS, 42_000)):
+            configs, app = dict.fromkeys(names, duration), RedBroker(valkey.url)
+            await admin.create_topic(f"created-{number}", 1, configs)
+            await admin.create_topic(f"changed-{number}", 1)
+            await admin.alter_configs(f"changed-{number}", configs)
+            app.topic(f"declared-{number}", configs=configs)
+            async with app, redbroker.Admin(valkey.url) as later:
+                for way in ("created", "changed", "declared"):
+                    assert (await later.describe_topic(f"{way}-{number}")).configs == stored
+        # Neither may become 0, which deletes all records, or -1, which keeps them for ever.
+        for duration in ("0.4ms", timedelta(microseconds=400), timedelta(milliseconds=-1)):
+            with pytest.raises(KafkaError, match=re.escape(f"retention.ms = {duration!r} is wrong: ")):
+                await admin.alter_configs("changed-0", {"retention.ms": duration})
+
+
+# --- types ----------------------------------------------------------------------------------------------------------
+
+
+def test_the_annotations_accept_texts_and_timedeltas() -> None:
+    kinds = {place: kind for place, kind in arguments().items() if not place.startswith("Retry(")}  # see PROGRAM
+    for settings in (keywords.AppSettings, keywords.ConsumerSettings, keywords.ProducerSettings):
+        kinds |= {name: str(kind) for name, kind in settings.__annotations__.items() if UNIT.search(name)}
+    assert {place for place, kind in kinds.items() if not re.search("Duration|Span", kind)} <= NO_DURATIONS
+
+
+PROGRAM = """\
+from datetime import timedelta
+from typing import assert_type
+
+from redbroker import Admin, Consumer, Producer, RedBroker, Retry, blocking, tumbling
+
+async def use(d: str | timedelta) -> None:
+    app = RedBroker(session_timeout_ms=d, storage_timeout_ms=d)
+    assert_type(Retry(backoff_s=d, backoff_max_s=d).backoff_s, float)
+    app.topic("t", configs={"retention.ms": d}).subscribe(group="g", timeout_s=d, drain_s=d, stuck_after_s=d)
+    app.queue("q", drain_s=d).worker(timeout_s=d, drain_s=d)
+    app.queue("f").function(timeout_s=d)
+    app.table("users", history=d)
+    app.stream("s").group_by_key().windowed_by(tumbling(d, grace=d), idle=d).count()
+    app.stream("a").join(app.stream("b"), max, within=d, grace=d)
+    await Producer(linger_ms=d).flush(d)
+    await Consumer(auto_commit_interval_ms=d).getmany(timeout_ms=d)
+    await Admin().alter_configs("t", {"retention.ms": d})
+    blocking.Consumer().commit(timeout_ms=d)
+    tumbling(5)  # wrong
+    Retry(backoff_s=b"5s")  # wrong
+"""
+
+
+@pytest.mark.system
+@pytest.mark.timeout(600)  # without its cache, mypy reads the whole package
+@pytest.mark.parametrize("checker", ["mypy", "pyright"])
+def test_type_checkers_accept_texts_and_timedeltas(checker: str, tmp_path: Path) -> None:
+    (path := tmp_path / "program.py").write_text(PROGRAM)
+    report = mypy_report(PROGRAM, tmp_path) if checker == "mypy" else fetched(pyright(path), "npm").stdout
+    wrong = {str(number) for number, line in enumerate(PROGRAM.splitlines(), 1) if line.endswith("# wrong")}
+    assert set(re.findall(r"program\.py:(\d+):(?:\d+ -)? error", report)) == wrong, report
+
+
+# --- limits and errors ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("write", "message"),
+    [
+        (
+            lambda: TryAgain("soon"),
+            'delay = \'soon\' is wrong: expected a time with a unit, such as "30s", "15m" or "7d", or a number of'
+            " seconds.",
+        ),
+        (lambda: TryAgain("30"), "delay = '30' is wrong: it has no unit; expected a time with a unit"),
+        (lambda: TryAgain(None), "delay = None is wrong: expected a time"),
+        (lambda: TryAgain(-1), 'delay = -1 is wrong: the minimum is "0s".'),
+        (lambda: TryAgain(math.inf), 'delay = inf is wrong: the maximum is "36500d".'),
+        (lambda: TryAgain("0.4ms"), "delay = '0.4ms' is wrong: it would count as 0"),
+        (lambda: Retry(backoff_s=timedelta(seconds=-1)), 'is wrong: the minimum is "0s".'),
+        (lambda: worker(timeout_s="0s"), "timeout_s = '0s' is wrong: expected more than 0."),
+        (lambda: subscription(stuck_after_s=timedelta()), "is wrong: expected more than 0."),
+        (lambda: tumbling(5), 'size = 5 is wrong: it has no unit; expected a time with a unit, such as "30s"'),
+        (lambda: tumbling("0s"), "size = '0s' is wrong: the minimum is \"1ms\"."),
+        (lambda: tumbling("1.5ms"), "size = '1.5ms' is wrong: expected a whole number of milliseconds."),
+        (lambda: session(timedelta(microseconds=1)), "is wrong: expected a whole number of milliseconds."),
+    ],
+)
+def test_an_error_names_the_argument_and_what_is_right(write: Callable[[], Any], message: str) -> None:
+    with pytest.raises((ValueError, KafkaError), match=re.escape(message)):
+        write()
+
+
+def test_a_duration_of_another_type_is_a_type_error() -> None:
+    with pytest.raises(TypeError):
+        subscription(timeout_s=[5])
+
+
+def test_computed_durations_need_no_check_by_the_program() -> None:
+    assert [time_left_s("timeout_ms", each) for each in (-5, timedelta(seconds=-5), math.inf)] == [0, 0, math.inf]
+    assert [in_ms("delay", each) for each in (0.0004, timedelta(microseconds=400), 1 / 3)] == [0, 0, 333]
+    assert in_seconds("backoff_max_s", math.inf) == math.inf
+
+
+def test_streams_take_long_times_exactly() -> None:
+    for duration in (timedelta(days=400_000, milliseconds=1), "400000d1ms"):
+        assert session(duration).gap_ms == 400_000 * 86_400_000 + 1
