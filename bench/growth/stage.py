@@ -14,9 +14,9 @@ from typing import Any
 from bench.contenders import REDBROKER, Running
 from bench.servers import Server, free_port
 from redbroker import __version__
+from redbroker.admin.remote.channel import Channel
 from redbroker.engine import Engine
 from redbroker.engine.metadata.topic import Topic
-from redbroker.operations.port.channel import Channel
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.tiered import tiered_engine

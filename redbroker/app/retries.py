@@ -1,4 +1,4 @@
-"""When to retry a failed record, and the names and headers of retries and dead letters.
+"""When to retry a failed record, and the headers of retries and dead letters.
 
     orders ──fails──► orders.billing.retry-1 ──fails──► orders.billing.retry-2 … ──fails──► the dead-letter topic
                       due in backoff_s                  due in 2 * backoff_s
@@ -18,8 +18,6 @@ the state of its attempts:
 
 from __future__ import annotations
 
-import hashlib
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, NamedTuple
@@ -32,15 +30,11 @@ from redbroker.client.types import ConsumerRecord
 __all__ = [
     "FAILURE_BYTES_MAX",
     "NEVER",
-    "STEM_TOPIC_LENGTH",
     "History",
     "Retry",
     "headers_after",
     "history_of",
     "origin_of",
-    "retry_pattern",
-    "retry_stems",
-    "retry_topic",
 ]  # fmt: skip
 
 Headers = Sequence[tuple[str, bytes | None]]
@@ -50,12 +44,6 @@ TRACEBACK_BYTES_MAX = 3_000
 FAILURE_BYTES_MAX = 8_192
 """Most bytes that the headers of a failure add to a record. Retry and dead-letter topics accept that much more."""
 ATTEMPTS_MAX = 20
-PLAIN = re.compile(r"[A-Za-z0-9-]+")
-"""Group names that can be part of a topic name. Without `.` and `_`, because in Kafka `a.b` and `a_b` collide."""
-STEM_TOPIC_LENGTH = 150
-"""A retry topic's name begins with up to this many characters of its topic's name."""
-PLAIN_LENGTH_MAX = 238
-"""Length of topic and group together up to which `topic.group.retry-20` is a valid name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,34 +119,6 @@ class History(NamedTuple):
     offset: int
     timestamp_ms: int
     group: str = ""
-
-
-def retry_topic(topic: str, group: str, attempt: int) -> str:
-    """Return the topic for records whose attempt of this number failed. No other topic and group share it."""
-    return f"{_stem(topic, group)}.retry-{attempt}"
-
-
-def retry_pattern(topic: str, group: str) -> str:
-    """Return an RE2 pattern for all retry topics of a topic and group, also those of other settings."""
-    return f"({'|'.join(re.escape(each) for each in sorted(retry_stems(topic, group)))})\\.retry-[0-9]+"
-
-
-def retry_stems(topic: str, group: str) -> set[str]:
-    """Return the names of a topic's and group's retry topics, without `.retry-N`.
-
-    Earlier versions used `topic.group` for every group whose name is valid in a topic name. Then several groups could
-    share a retry topic. Therefore readers compare `History.group`.
-    """
-    return {_stem(topic, group), *([f"{topic}.{group}"] if re.fullmatch(r"[A-Za-z0-9._-]+", group) else [])}
-
-
-def _stem(topic: str, group: str) -> str:
-    """Return a name that no other topic and group share."""
-    if PLAIN.fullmatch(group) and len(topic) + len(group) <= PLAIN_LENGTH_MAX:
-        return f"{topic}.{group}"
-    readable = re.sub(r"[^A-Za-z0-9]+", "-", group)[:60].strip("-") or "group"
-    digest = hashlib.sha256(f"{topic}/{group}".encode(errors="surrogatepass")).hexdigest()[:16]
-    return f"{topic[:STEM_TOPIC_LENGTH]}.{readable}.{digest}"
 
 
 def history_of(record: ConsumerRecord) -> History:

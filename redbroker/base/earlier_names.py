@@ -16,6 +16,8 @@ FINDINGS: Mapping[str, str] = {"mend": "fix"}
 """Fields in the JSON of `redbroker doctor`."""
 
 MOVED: Mapping[str, str] = {
+    "admin.remote.producer": "operations.port.producer",
+    "admin.remote.topics": "operations.port.topics",
     "app.app": "client.app.app",
     "app.calls.context": "client.app.context",
     "app.calls.log_fields": "client.app.log_fields",
@@ -63,6 +65,7 @@ MOVED: Mapping[str, str] = {
     "engine.metadata.security": "engine.cluster.security",
     "engine.metadata.topics": "engine.cluster.topics",
     "engine.metadata.workers": "engine.cluster.workers",
+    "operations.records.reader": "operations.reader",
     "settings.config": "config",
     "streams.outputs.delivery": "streams.delivery",
     "streams.tasks.inputs": "streams.inputs",

@@ -1,18 +1,16 @@
-"""Kafka's rights, and the authorizer that decides which client has them.
+"""The authorizer decides which client has a right.
 
 Each API declares the rights that it needs. `RequestContext.allows` is the only caller of the authorizer.
 """
 
 from __future__ import annotations
 
-import enum
 import logging
-import shlex
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import ErrorCode
 from redbroker.broker.listeners import checks_acls, named_listeners
 from redbroker.security.acls import ANY_NAME, CLUSTER_NAME, AclBinding, AclRules, Operation, ResourceType, unpack_acls
+from redbroker.security.rights import Right
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -21,72 +19,13 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.settings.config import Settings
 
-__all__ = ["CLUSTER_NAME", "AclAuthorizer", "Authorizer", "Operation", "ResourceType", "Right", "authorizer_for"]
+__all__ = ["CLUSTER_NAME", "AclAuthorizer", "Authorizer", "Operation", "ResourceType", "authorizer_for"]
 
 log = logging.getLogger(__name__)
 
-ERRORS = {
-    ResourceType.TOPIC: ErrorCode.TOPIC_AUTHORIZATION_FAILED,
-    ResourceType.GROUP: ErrorCode.GROUP_AUTHORIZATION_FAILED,
-    ResourceType.CLUSTER: ErrorCode.CLUSTER_AUTHORIZATION_FAILED,
-    ResourceType.TRANSACTIONAL_ID: ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
-}
-"""The error for a client without a right, by the type of the resource."""
 REMEMBERED_MAX = 20_000
 REMEMBERED_CHARACTERS_MAX = 249
 DESCRIBABLE_MAX = 100
-
-
-class Right(enum.Enum):
-    """An operation on a type of resource: every combination that Kafka has."""
-
-    READ_TOPIC = Operation.READ, ResourceType.TOPIC
-    WRITE_TOPIC = Operation.WRITE, ResourceType.TOPIC
-    CREATE_TOPIC = Operation.CREATE, ResourceType.TOPIC
-    DELETE_TOPIC = Operation.DELETE, ResourceType.TOPIC
-    ALTER_TOPIC = Operation.ALTER, ResourceType.TOPIC
-    DESCRIBE_TOPIC = Operation.DESCRIBE, ResourceType.TOPIC
-    DESCRIBE_CONFIGS_TOPIC = Operation.DESCRIBE_CONFIGS, ResourceType.TOPIC
-    ALTER_CONFIGS_TOPIC = Operation.ALTER_CONFIGS, ResourceType.TOPIC
-
-    READ_GROUP = Operation.READ, ResourceType.GROUP
-    DELETE_GROUP = Operation.DELETE, ResourceType.GROUP
-    DESCRIBE_GROUP = Operation.DESCRIBE, ResourceType.GROUP
-    DESCRIBE_CONFIGS_GROUP = Operation.DESCRIBE_CONFIGS, ResourceType.GROUP
-    ALTER_CONFIGS_GROUP = Operation.ALTER_CONFIGS, ResourceType.GROUP
-
-    CREATE_CLUSTER = Operation.CREATE, ResourceType.CLUSTER
-    DELETE_CLUSTER = Operation.DELETE, ResourceType.CLUSTER
-    ALTER_CLUSTER = Operation.ALTER, ResourceType.CLUSTER
-    DESCRIBE_CLUSTER = Operation.DESCRIBE, ResourceType.CLUSTER
-    CLUSTER_ACTION_CLUSTER = Operation.CLUSTER_ACTION, ResourceType.CLUSTER
-    DESCRIBE_CONFIGS_CLUSTER = Operation.DESCRIBE_CONFIGS, ResourceType.CLUSTER
-    ALTER_CONFIGS_CLUSTER = Operation.ALTER_CONFIGS, ResourceType.CLUSTER
-    IDEMPOTENT_WRITE_CLUSTER = Operation.IDEMPOTENT_WRITE, ResourceType.CLUSTER
-
-    WRITE_TRANSACTIONAL_ID = Operation.WRITE, ResourceType.TRANSACTIONAL_ID
-    DESCRIBE_TRANSACTIONAL_ID = Operation.DESCRIBE, ResourceType.TRANSACTIONAL_ID
-
-    def __init__(self, operation: Operation, resource_type: ResourceType) -> None:
-        self.operation = operation
-        self.resource_type = resource_type
-        self.error_code = ERRORS[resource_type]
-
-    __hash__ = object.__hash__  # that of enum.Enum is slow, and each request needs it
-
-    def __str__(self) -> str:
-        """For example "DescribeConfigs Topic"."""
-        return " ".join(part.name.title().replace("_", "") for part in self.value)
-
-    def missing(self, principal: str, name: str) -> str:
-        """Return the error message for a client without this right, with the command that adds it."""
-        message = f"{principal} does not have the right {self}."
-        if len(name) > REMEMBERED_CHARACTERS_MAX or "*" in name:  # the command reads it as a prefix, or rejects it
-            return message
-        allowed, kind = (part.name.lower().replace("_", "-") for part in self.value)
-        resource = "--cluster" if kind == "cluster" else f"--{kind} {shlex.quote(name)}"
-        user = shlex.quote(principal.removeprefix("User:"))
-        return f"{message} An administrator can add it: redbroker acl add {user} -o {allowed} {resource}"
 
 
 class Authorizer:

@@ -16,7 +16,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import FoldedLog
 from redbroker.base.timeouts import timeout
 from redbroker.broker.audit import Audit, Event
-from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, Operation, ResourceType, Right
+from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, Operation, ResourceType
 from redbroker.broker.logins.login import Login, Logins
 from redbroker.broker.quotas import Quotas
 from redbroker.broker.session import Session
@@ -28,6 +28,7 @@ from redbroker.broker.state.leader_epochs import LeaderEpochs
 from redbroker.broker.state.share_sessions import ShareSessions
 from redbroker.metrics import Metrics
 from redbroker.security.changes import described
+from redbroker.security.rights import Right
 
 if TYPE_CHECKING:
     from redbroker.broker.logins.client_certificates import ClientCertificates

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from redbroker.admin.security import security_of
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import printable
 from redbroker.cli.completion import group_names, topic_names
@@ -39,7 +40,6 @@ from redbroker.operations.acls import (
     wanted_acls,
 )
 from redbroker.operations.names import principal_of, user_name
-from redbroker.operations.security import security_of
 from redbroker.operations.wording import counted
 from redbroker.security.acls import (
     AclBinding,
@@ -50,7 +50,7 @@ from redbroker.security.acls import (
 )
 
 if TYPE_CHECKING:
-    from redbroker.operations.clusters import Cluster
+    from redbroker.admin.cluster import Cluster
 
 app = typer.Typer(no_args_is_help=True, help="Show and change what users may do.")
 

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.admin.positions import Position, resolve
 from redbroker.cli.output import progress, show
 from redbroker.cli.running import connection_for, run, settings_for
 from redbroker.cli.shared import Format, FormatOption, StorageOption
-from redbroker.operations.positions import Position, resolve
 from redbroker.operations.wording import size
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ async def measure(
 ) -> list[dict[str, Any]]:
     """The rows of the table: batched append, read, serial append."""
     from redbroker.cli.produce import send
-    from redbroker.operations.reader import Reader
+    from redbroker.operations.records.reader import Reader
     from redbroker.wire.records import NO_TIMESTAMP, Record
 
     value = os.urandom(record_bytes)

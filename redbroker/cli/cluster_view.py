@@ -6,8 +6,8 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from redbroker.operations.findings import alike
-from redbroker.operations.quorum_health import MISSING, STOPPED, WELL, health
+from redbroker.operations.doctor.findings import alike
+from redbroker.operations.doctor.quorum_health import MISSING, STOPPED, WELL, health
 from redbroker.operations.wording import age, size
 
 if TYPE_CHECKING:

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from redbroker.admin.cluster import is_port, report
+from redbroker.admin.reports.applications import applications_of
 from redbroker.base.timeouts import timeout
 from redbroker.cli import login
 from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import with_cluster
-from redbroker.operations.clusters import is_port, report
-from redbroker.reports.applications import applications_of
 
 if TYPE_CHECKING:
-    from redbroker.operations.clusters import Cluster
+    from redbroker.admin.cluster import Cluster
 
 SAFE_NAME = re.compile(r"[\w./:@+][\w./:@+-]*")
 TIMEOUT_MS = 1_000
@@ -68,7 +68,7 @@ async def transactional_ids(cluster: Cluster) -> Iterable[str]:
 
 @completes
 async def user_names(cluster: Cluster) -> Iterable[str]:
-    from redbroker.operations.security import security_of
+    from redbroker.admin.security import security_of
 
     return await security_of(cluster).users()
 

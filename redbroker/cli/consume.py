@@ -12,6 +12,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer.core import TyperCommand
 
+from redbroker.admin.cluster import is_port
+from redbroker.admin.lookups import find_topic
+from redbroker.admin.positions import Position, resolve
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import json_for
 from redbroker.cli.completion import topic_names
@@ -19,15 +22,12 @@ from redbroker.cli.grep import Grep
 from redbroker.cli.output import for_terminal
 from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import Format, FormatOption, StorageOption, with_cluster
-from redbroker.operations.clusters import is_port
-from redbroker.operations.lookups import find_topic
-from redbroker.operations.positions import Position, resolve
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
-    from redbroker.operations.clusters import Cluster
-    from redbroker.operations.reader import Reader
-    from redbroker.operations.schema_values import SchemaValues
+    from redbroker.admin.cluster import Cluster
+    from redbroker.operations.records.reader import Reader
+    from redbroker.operations.records.schema_values import SchemaValues
     from redbroker.wire.records import Record
 
 
@@ -102,7 +102,7 @@ def command(
     settings = cluster_settings(storage)
     schemas = None
     if settings.schema_registry_url is not None and not raw:
-        from redbroker.operations.schema_values import SchemaValues
+        from redbroker.operations.records.schema_values import SchemaValues
 
         schemas = SchemaValues(settings)
     if output is Format.JSON:
@@ -116,7 +116,7 @@ def command(
         printer, wanted = with_schemas(schemas, printer, wanted, output)
 
     async def work(cluster: Cluster) -> None:
-        from redbroker.operations.reader import RETRY_S, Reader, log_ends
+        from redbroker.operations.records.reader import RETRY_S, Reader, log_ends
 
         topic = await find_topic(cluster, name)
         if is_port(cluster):

@@ -16,15 +16,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.admin.counts import records_between
+from redbroker.admin.lookups import topic_named
+from redbroker.admin.positions import Position, resolve
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli.completion import topic_names
 from redbroker.cli.consume import report_open_transactions
 from redbroker.cli.output import print_json, progress
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, with_engine
-from redbroker.operations.counts import records_between
-from redbroker.operations.lookups import topic_named
-from redbroker.operations.positions import Position, resolve
 from redbroker.operations.wording import counted
 from redbroker.wire.compression import NAMES
 from redbroker.wire.records import Record, build_batch, read_header, with_producer
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.log.log import Append
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.operations.reader import Reader
+    from redbroker.operations.records.reader import Reader
 
 APPEND_TIMEOUT_MS = 30_000
 RETRY_S = 0.1
@@ -55,7 +55,7 @@ def command(
 
     async def work(engine: Engine) -> dict[str, Any]:
         from redbroker.engine import Engine
-        from redbroker.operations.reader import Reader
+        from redbroker.operations.records.reader import Reader
 
         topic = topic_named(engine, source)
         starts = await resolve(engine, topic, Position("start"), range(topic.partitions))
@@ -97,7 +97,7 @@ async def readable_ends(engine: Engine, topic: Topic) -> dict[int, int]:
 
     Raises NOT_ENOUGH_REPLICAS if they do not become readable, because the copy would lack the newest records.
     """
-    from redbroker.operations.reader import log_ends
+    from redbroker.operations.records.reader import log_ends
 
     ends, hidden = await log_ends(engine, topic, range(topic.partitions), engine.settings.storage_timeout_ms / 1_000)
     if hidden:

@@ -12,6 +12,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.admin.cluster import is_port
+from redbroker.admin.lookups import find_topic
+from redbroker.admin.moments import moment_text
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import report
 from redbroker.base.text_files import as_utf8
@@ -30,16 +33,13 @@ from redbroker.cli.shared import (
     in_storage,
     with_cluster,
 )
-from redbroker.operations.clusters import is_port
-from redbroker.operations.lookups import find_topic
-from redbroker.operations.moments import moment_text
 from redbroker.operations.wording import age, counted
 
 if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.operations.clusters import Cluster
-    from redbroker.operations.dead_letters import Letter
-    from redbroker.operations.resending import Resending
+    from redbroker.operations.dead_letters.letters import Letter
+    from redbroker.operations.dead_letters.resending import Resending
     from redbroker.wire.records import Record
 
 app = typer.Typer(no_args_is_help=True, help="Show dead letters, and send them to their topics again.")
@@ -90,7 +90,7 @@ def list_letters(
 
 
 async def _topics(cluster: Cluster) -> list[dict[str, Any]]:
-    from redbroker.operations.dead_letters import dead_letter_topics, waiting_in
+    from redbroker.operations.dead_letters.letters import dead_letter_topics, waiting_in
 
     return [
         {"topic": topic.name, "waiting": waiting, "resent": resent}
@@ -100,7 +100,7 @@ async def _topics(cluster: Cluster) -> list[dict[str, Any]]:
 
 
 async def _newest(cluster: Cluster, topic: Topic, count: int) -> list[dict[str, Any]]:
-    from redbroker.operations.dead_letters import letters, newest, resent_of
+    from redbroker.operations.dead_letters.letters import letters, newest, resent_of
 
     resent = await resent_of(cluster, topic)
     rows = [
@@ -134,14 +134,14 @@ def show_letter(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Show one dead letter: why it failed, where it came from, and the record itself."""
-    from redbroker.operations.schema_values import SchemaValues
+    from redbroker.operations.records.schema_values import SchemaValues
 
     chosen = [] if place is None else [_place(place)]
     settings = cluster_settings(storage)
     schemas = SchemaValues(settings)
 
     async def work(cluster: Cluster) -> Letter:
-        from redbroker.operations.dead_letters import letters, newest, span_of
+        from redbroker.operations.dead_letters.letters import letters, newest, span_of
 
         topic = await find_topic(cluster, name)
         span = await span_of(cluster, topic, chosen) if chosen else await newest(cluster, topic, 1)
@@ -242,7 +242,7 @@ def resend(
     settings = cluster_settings(storage)
 
     async def plan(cluster: Cluster) -> int:
-        from redbroker.operations.dead_letters import waiting_in
+        from redbroker.operations.dead_letters.letters import waiting_in
 
         return len(chosen) or (await waiting_in(cluster, await find_topic(cluster, name)))[0]
 
@@ -251,7 +251,7 @@ def resend(
         return
 
     async def work() -> Resending:
-        from redbroker.operations.resending import Selection, resend
+        from redbroker.operations.dead_letters.resending import Selection, resend
 
         async with connection_for(settings) if settings.bootstrap_server is None else port_for(settings) as connection:
             with progress(f"resend {name}", total=count) as advance:

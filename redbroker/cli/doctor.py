@@ -46,9 +46,9 @@ def command(
     if redis_acl is not None:
         _print_acl(settings, redis_acl)
         return
-    from redbroker.operations.exposure import check_settings
-    from redbroker.operations.findings import examine
-    from redbroker.operations.interpreter import describe
+    from redbroker.operations.doctor.exposure import check_settings
+    from redbroker.operations.doctor.findings import examine
+    from redbroker.operations.doctor.interpreter import describe
 
     own = check_settings(settings)  # before Redis is asked: a wrong listener is an error
     if forget_worker is not None:
@@ -101,7 +101,7 @@ def _print(facts: dict[str, Any], findings: list[Finding], *, strict: bool) -> N
     from rich.text import Text
 
     from redbroker.engine.metadata.durability import KNOWN_FROM
-    from redbroker.operations.findings import alike
+    from redbroker.operations.doctor.findings import alike
 
     screen = console()
     if source := facts.get("replicas_known_from"):

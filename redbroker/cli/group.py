@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.admin.positions import Position
 from redbroker.base.errors import UsageError, did_you_mean
 from redbroker.base.logs import printable
 from redbroker.cli.completion import group_names, topic_names
@@ -25,11 +26,10 @@ from redbroker.cli.shared import (
     with_cluster,
 )
 from redbroker.operations.names import check_plain
-from redbroker.operations.positions import Position
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
-    from redbroker.operations.clusters import Cluster
+    from redbroker.admin.cluster import Cluster
 
 app = typer.Typer(no_args_is_help=True, help="Show, move and delete consumer groups.")
 
@@ -72,8 +72,8 @@ def describe(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Show a group's members, their partitions, and the lag of each partition in records and seconds."""
+    from redbroker.admin.groups import snapshot
     from redbroker.cli.group_view import render, watch_group
-    from redbroker.operations.groups import snapshot
 
     async def work(cluster: Cluster) -> None:
         if watch:
@@ -109,7 +109,7 @@ def seek(
     dry_run: DryRunOption = False,
 ) -> None:
     """Change the committed offsets of a group. Stop its members first."""
-    from redbroker.operations import groups
+    from redbroker.admin import groups
 
     if (to is None) == (by is None):
         raise UsageError("choose the new offsets with --to WHERE or --by N")
@@ -153,7 +153,7 @@ def delete(
     dry_run: DryRunOption = False,
 ) -> None:
     """Delete groups with their committed offsets. Stop their members first."""
-    from redbroker.operations.groups import delete_groups, internal_topics, require_deletable
+    from redbroker.admin.groups import delete_groups, internal_topics, require_deletable
     from redbroker.operations.queues import queue_names
 
     settings = cluster_settings(storage)

@@ -6,16 +6,16 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.admin.groups import snapshot
+from redbroker.admin.reports.groups import BACKLOG, Snapshot
 from redbroker.cli.output import table, watch
 from redbroker.cli.shared import Format
-from redbroker.operations.groups import snapshot
 from redbroker.operations.wording import age, counted, ranges
-from redbroker.reports.groups import BACKLOG, Snapshot
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from redbroker.operations.clusters import Cluster
+    from redbroker.admin.cluster import Cluster
 
 
 CHANGES_SHOWN = 8

@@ -10,7 +10,7 @@ from typing import Any
 
 import orjson
 
-from redbroker.operations.moments import moment_ms
+from redbroker.admin.moments import moment_ms
 from redbroker.wire.records import NO_TIMESTAMP, Record
 
 __all__ = ["elements_of", "record_of", "unused"]

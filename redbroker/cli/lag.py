@@ -22,7 +22,7 @@ from redbroker.cli.shared import EveryOption, Format, FormatOption, StorageOptio
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from redbroker.operations.clusters import Cluster
+    from redbroker.admin.cluster import Cluster
 
 UNREADABLE, TOO_FAR = 1, 3
 
@@ -47,7 +47,7 @@ def command(
     if watching and limit:
         raise UsageError("--max ends with a result and --watch never: choose one of them")
 
-    from redbroker.operations.lag import lag_rows
+    from redbroker.admin.lag import lag_rows
 
     async def work(cluster: Cluster) -> list[dict[str, Any]]:
         if watching:

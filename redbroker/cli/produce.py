@@ -18,22 +18,22 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
+from redbroker.admin.moments import moment_text
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.cli.completion import topic_names
 from redbroker.cli.output import print_json, progress
 from redbroker.cli.running import cluster_settings, connection_for, port_for, run
 from redbroker.cli.shared import Format, FormatOption, StorageOption, pairs
-from redbroker.operations.clusters import DELIVERY_TIMEOUT_MS
-from redbroker.operations.moments import moment_text
 from redbroker.operations.wording import age, counted
 
 if TYPE_CHECKING:
+    from redbroker.admin.remote.producer import PortProducer
+    from redbroker.admin.remote.topics import PortTopics
     from redbroker.cli.line_records import Lines
     from redbroker.client.producer.producer import Producer
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.metadata.topics import Topics
-    from redbroker.operations.port.producer import PortProducer
-    from redbroker.operations.port.topics import PortTopics
     from redbroker.settings.config import Settings
     from redbroker.wire.records import Record
 
@@ -121,7 +121,7 @@ def command(
 async def producer_for(settings: Settings, acks: str, codec: str) -> AsyncIterator[tuple[AnyTopics, AnyProducer]]:
     """The SDK's producer, or that for the Kafka port."""
     if settings.bootstrap_server is not None:
-        from redbroker.operations.port.producer import PortProducer
+        from redbroker.admin.remote.producer import PortProducer
 
         async with port_for(settings) as port:
             yield port.topics, PortProducer(port, acks=acks, codec=codec)

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.admin.security import security_of
 from redbroker.base.errors import UsageError
 from redbroker.cli.output import print_json, show
 from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import Format, FormatOption, StorageOption, check_one_name, with_cluster
 from redbroker.operations.quotas import EACH, NAMES, amount, named, shown
-from redbroker.operations.security import security_of
 from redbroker.security.quotas import (
     DEFAULT,
     QuotaEntity,
@@ -21,7 +21,7 @@ from redbroker.security.quotas import (
 )
 
 if TYPE_CHECKING:
-    from redbroker.operations.clusters import Cluster
+    from redbroker.admin.cluster import Cluster
 
 app = typer.Typer(no_args_is_help=True, help="Limit how much users, client ids and addresses may use.")
 

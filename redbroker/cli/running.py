@@ -12,8 +12,8 @@ from redbroker.base.errors import UsageError
 from redbroker.cli import login
 
 if TYPE_CHECKING:
+    from redbroker.admin.remote.through_port import Port
     from redbroker.client.connection import Connection
-    from redbroker.operations.port.port import Port
     from redbroker.settings.config import Settings
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ def settings_for(storage: str | None, **given: Any) -> Settings:
 @asynccontextmanager
 async def port_for(settings: Settings) -> AsyncIterator[Port]:
     """Log in at the Kafka port."""
-    from redbroker.operations.port.port import Port
+    from redbroker.admin.remote.through_port import Port
 
     async with Port.open(settings, lambda: login.password_of(settings)) as port:
         yield port

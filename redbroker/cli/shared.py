@@ -19,8 +19,8 @@ from redbroker.cli.running import port_for, run
 from redbroker.operations.names import doubt_about
 
 if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
     from redbroker.engine import Engine
-    from redbroker.operations.clusters import Cluster
     from redbroker.settings.config import Settings
 
 T = TypeVar("T")

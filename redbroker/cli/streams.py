@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.admin.positions import Position, resolve
+from redbroker.admin.reports.applications import applications_of, described
 from redbroker.base.errors import KafkaError, raised
 from redbroker.base.logs import printable
 from redbroker.cli.completion import application_ids
@@ -27,9 +29,7 @@ from redbroker.cli.shared import (
     with_engine,
 )
 from redbroker.cli.streams_view import render, snapshot
-from redbroker.operations.positions import Position, resolve
 from redbroker.operations.wording import size
-from redbroker.reports.applications import applications_of, described
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine

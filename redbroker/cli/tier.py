@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from redbroker.admin.positions import Position
 from redbroker.base.logs import printable
 from redbroker.cli.completion import topic_names
 from redbroker.cli.output import console, print_json, progress, show
 from redbroker.cli.running import run, settings_for
 from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, YesOption, confirm, with_engine
-from redbroker.operations.positions import Position
 from redbroker.operations.wording import age, counted, size
 
 if TYPE_CHECKING:

@@ -8,6 +8,18 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.admin.cluster import is_port, report
+from redbroker.admin.lookups import find_topic
+from redbroker.admin.positions import Position
+from redbroker.admin.topics import (
+    bounds_of,
+    bucket_bytes,
+    configs_of,
+    deletion_warnings,
+    grow,
+    record_counts,
+    records_in,
+)
 from redbroker.base.logs import printable
 from redbroker.cli import copy
 from redbroker.cli.completion import topic_names
@@ -24,25 +36,13 @@ from redbroker.cli.shared import (
     pairs,
     with_cluster,
 )
-from redbroker.operations.clusters import is_port, report
-from redbroker.operations.lookups import find_topic
-from redbroker.operations.positions import Position
-from redbroker.operations.topics import (
-    bounds_of,
-    bucket_bytes,
-    configs_of,
-    deletion_warnings,
-    grow,
-    record_counts,
-    records_in,
-)
 from redbroker.operations.wording import counted, size
 from redbroker.settings.kafka_configs.types import ConfigSource
 from redbroker.settings.kafka_configs.values import check_topic_config, without_units
 
 if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.operations.clusters import Cluster
 
 app = typer.Typer(no_args_is_help=True, help="Create, show, change and delete topics.")
 
@@ -262,7 +262,7 @@ def trim(
     dry_run: DryRunOption = False,
 ) -> None:
     """Delete the records before an offset or a time."""
-    from redbroker.operations import topics
+    from redbroker.admin import topics
 
     position = Position.parse(before)
     settings = cluster_settings(storage)

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.admin.cluster import is_port, report
 from redbroker.base.logs import printable
 from redbroker.cli.completion import transactional_ids
 from redbroker.cli.output import print_json, print_page, show, table
@@ -20,13 +21,12 @@ from redbroker.cli.shared import (
     in_storage,
     with_cluster,
 )
-from redbroker.operations.clusters import is_port, report
 from redbroker.operations.wording import age
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from redbroker.operations.clusters import Cluster
+    from redbroker.admin.cluster import Cluster
 
 app = typer.Typer(no_args_is_help=True, help="Show transactions, and abort those that hold up consumers.")
 
@@ -91,7 +91,7 @@ def abort(
     async def work(cluster: Cluster) -> bool:
         if is_port(cluster):
             return await cluster.abort(name, number)
-        from redbroker.reports.transactions import finish
+        from redbroker.admin.reports.transactions import finish
 
         aborted = await cluster.transactions.abort(name, number)
         if aborted:

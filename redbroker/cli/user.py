@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from redbroker.admin.security import security_of
+from redbroker.admin.users import PASSWORD_BYTES_MAX, check_password
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import printable
 from redbroker.base.text_files import password_in
@@ -29,14 +31,12 @@ from redbroker.cli.shared import (
     with_cluster,
 )
 from redbroker.operations.names import check_plain, user_name
-from redbroker.operations.security import security_of
-from redbroker.operations.users import PASSWORD_BYTES_MAX, check_password
 from redbroker.security.scram import Mechanism
 from redbroker.security.users import name_problem, password_problem
 from redbroker.settings.secret_files import shown
 
 if TYPE_CHECKING:
-    from redbroker.operations.clusters import Cluster
+    from redbroker.admin.cluster import Cluster
 
 app = typer.Typer(no_args_is_help=True, help="Create, list and delete the users that log in to workers.")
 

@@ -17,10 +17,11 @@ from urllib.parse import quote, unquote
 
 from redbroker.base.errors import KafkaError, UsageError, without_servers
 from redbroker.broker.audit import Audit, Event
-from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, Right, authorizer_for
+from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, authorizer_for
 from redbroker.broker.listeners import advertised_hosts, checks_acls, named_listeners
 from redbroker.broker.session import ANONYMOUS, Session
 from redbroker.security.addresses import is_loopback
+from redbroker.security.rights import Right
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

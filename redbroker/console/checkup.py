@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
-from redbroker.operations.exposure import check_settings
-from redbroker.operations.findings import Finding, examine
+from redbroker.operations.doctor.exposure import check_settings
+from redbroker.operations.doctor.findings import Finding, examine
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
+from redbroker.admin.lookups import topic_named
 from redbroker.console.access import Right
 from redbroker.console.values import Shown
 from redbroker.engine.storage_url import storage_name
-from redbroker.operations.lookups import topic_named
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from redbroker.console.history import History
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.operations.schema_values import SchemaValues
+    from redbroker.operations.records.schema_values import SchemaValues
     from redbroker.wire.records import Record
 
 __all__ = ["Console", "console_of", "from_console", "topic_of", "visitor_of"]

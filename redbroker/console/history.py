@@ -18,10 +18,10 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.admin.lag import by_lag
+from redbroker.admin.reports.groups import rows_of
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import portions
-from redbroker.operations.lag import by_lag
-from redbroker.reports.groups import rows_of
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.admin.topics import readable_configs
 from redbroker.console.access import Right
 from redbroker.console.history import TopicState
-from redbroker.operations.topics import readable_configs
 from redbroker.operations.wording import age, size
 from redbroker.settings.kafka_configs.types import LONG_MAX
 

@@ -111,7 +111,7 @@ def operation_named(word: str) -> Operation:
 
 def useless(acl: AclBinding) -> str | None:
     """Return a sentence if no API checks this operation on this type of resource."""
-    from redbroker.broker.authorizer import Right
+    from redbroker.security.rights import Right
 
     checked = {right.operation for right in Right if right.resource_type is acl.resource_type} | {Operation.ALL}
     if acl.operation in checked:

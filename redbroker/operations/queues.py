@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
+from redbroker.admin.groups import snapshot
+from redbroker.admin.reports.groups import BACKLOG
 from redbroker.app.jobs.options import level_names
 from redbroker.app.jobs.timetable import times_of
 from redbroker.app.jobs.waiting_jobs import cancel
@@ -23,16 +25,14 @@ from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean
 from redbroker.base.types import portions
 from redbroker.engine.log.log import values
 from redbroker.engine.metadata.configs import dlq_of
-from redbroker.operations.dead_letters import waiting_in
-from redbroker.operations.groups import snapshot
-from redbroker.reports.groups import BACKLOG
+from redbroker.operations.dead_letters.letters import waiting_in
 from redbroker.wire.records import iter_records
 
 if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.delayed import Schedule
-    from redbroker.operations.clusters import Cluster
 
 __all__ = ["cancel_job", "dlq_of", "next_delayed", "queue_names", "queue_rows", "queue_snapshot"]
 

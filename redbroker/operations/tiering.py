@@ -6,6 +6,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from redbroker.admin.lookups import topic_named
+from redbroker.admin.topics import bounds_of
 from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.tier.checking import Checked, Checking
@@ -13,8 +15,6 @@ from redbroker.engine.tier.failures import read_tier
 from redbroker.engine.tier.owner import EMPTY, Owner
 from redbroker.engine.tier.stats import FAILURES
 from redbroker.engine.tier.status import TierStatus, tier_status
-from redbroker.operations.lookups import topic_named
-from redbroker.operations.topics import bounds_of
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine

@@ -9,7 +9,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from redbroker.app import retries
-from redbroker.app.retries import History, Retry, headers_after, history_of, retry_pattern, retry_topic
+from redbroker.app.retries import History, Retry, headers_after, history_of
+from redbroker.base.retry_topics import retry_pattern, retry_topic
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.metadata.topic import check_name
 from redbroker.machines.subscriptions import matcher

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from redbroker.broker.authorizer import CLUSTER_NAME, ResourceType, Right
+from redbroker.broker.authorizer import CLUSTER_NAME, ResourceType
+from redbroker.security.rights import Right
 from tests.support.command import Result, as_json, command, failure
 
 pytestmark = pytest.mark.usefixtures("storage")

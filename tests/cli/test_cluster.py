@@ -15,7 +15,7 @@ from redbroker.engine.redis.discovery import ask
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import read_address
 from redbroker.machines.quorum.report import QuorumReport
-from redbroker.operations.quorum_health import Health, health
+from redbroker.operations.doctor.quorum_health import Health, health
 from tests.support.command import Result, command
 from tests.support.console import running_console
 from tests.support.notes import noted

@@ -20,7 +20,7 @@ from redbroker.cli.consume import json_printer, text_printer
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.tier.bucket import Bucket, MissingObject
-from redbroker.operations.reader import Reader
+from redbroker.operations.records.reader import Reader
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.command import REDBROKER, command, failure, own_process

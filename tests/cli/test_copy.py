@@ -12,7 +12,7 @@ import pytest
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli.copy import BatchWriter
 from redbroker.engine.log.log import Append
-from redbroker.operations.reader import Reader
+from redbroker.operations.records.reader import Reader
 from redbroker.wire.records import Record, build_batch
 from tests.support.command import as_json, command, failure
 from tests.support.engines import engine_on

@@ -11,13 +11,13 @@ import time
 import orjson
 import pytest
 
+from redbroker.admin.lag import lag_rows
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.cli.lag import parse_limit, render
 from redbroker.cli.output import console
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append
-from redbroker.operations.lag import lag_rows
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.command import REDBROKER, as_json, command, failure

@@ -10,8 +10,8 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from redbroker.app.retries import STEM_TOPIC_LENGTH, retry_stems
 from redbroker.base.earlier_names import logger_name
+from redbroker.base.retry_topics import STEM_TOPIC_LENGTH, retry_stems
 from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.lag import first_unread
 from redbroker.engine.log.log import Bounds

@@ -15,7 +15,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from redbroker.app import retries
 from redbroker.app.calls.context import Context
 from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.log_fields import LogFields, of_record
@@ -26,6 +25,7 @@ from redbroker.app.retries import History, headers_after, history_of, origin_of
 from redbroker.app.sending.copies import ByteSender, Sender, send_copy, send_to_dlq
 from redbroker.app.sending.outbox import Outbox
 from redbroker.base.earlier_names import logger_name
+from redbroker.base.retry_topics import retry_topic
 from redbroker.base.types import TopicPartition, record_name
 from redbroker.client.clock import Clock
 from redbroker.client.consumer.consumer import Consumer
@@ -184,7 +184,7 @@ class RecordProcessor:
         if retry.again(attempt, error):
             due_ms = self._clock.now_ms() + round(retry.pause_s(attempt) * 1000)
             headers = headers_after(record, error, subscription.group, due_ms, self._earlier_attempts(record))
-            topic = retries.retry_topic(subscription.topic.name, subscription.group, attempt)
+            topic = retry_topic(subscription.topic.name, subscription.group, attempt)
             await send_copy(self._sender_of(record), topic, record, headers, self._name(record))
             self.counts.retried += 1
             log.info(

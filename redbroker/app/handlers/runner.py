@@ -15,7 +15,6 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from redbroker.app import retries
 from redbroker.app.handlers.batch_executor import BatchExecutor
 from redbroker.app.handlers.batch_processor import BatchProcessor
 from redbroker.app.handlers.commits import SubscriptionCommits
@@ -31,6 +30,7 @@ from redbroker.app.values.schema_waits import WAITS, SchemaWaits
 from redbroker.base.background import stop
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.retry_topics import retry_pattern
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock
@@ -169,7 +169,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         WAITS.set(self._waits)
         async with self.consumer as consumer:
             topic, group = self.subscription.topic.name, self.subscription.group
-            consumer.subscribe([topic], pattern=retries.retry_pattern(topic, group), listener=self)
+            consumer.subscribe([topic], pattern=retry_pattern(topic, group), listener=self)
             finished = FinishedRetries(self._connection.engine, consumer, self.subscription)
             tasks = [
                 asyncio.create_task(each)

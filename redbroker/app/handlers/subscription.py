@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Literal, Protocol
 
-from redbroker.app import retries
 from redbroker.app.calls.context import Context
 from redbroker.app.calls.handler import Handler, is_context, parameters_of
 from redbroker.app.config import SubscriptionConfig
@@ -14,6 +13,7 @@ from redbroker.app.handlers.batch_context import BatchContext
 from redbroker.app.retries import Retry
 from redbroker.app.values.value_types import check_value_type
 from redbroker.base.arguments import check_numbers, whole_number
+from redbroker.base.retry_topics import retry_topic
 from redbroker.client.config import configure
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.groups.errors import check_group_id
@@ -140,7 +140,7 @@ class Subscription:
     @property
     def retry_topics(self) -> list[str]:
         """The retry topics that `retry` needs."""
-        return [retries.retry_topic(self.topic.name, self.group, attempt) for attempt in range(1, self.retry.attempts)]
+        return [retry_topic(self.topic.name, self.group, attempt) for attempt in range(1, self.retry.attempts)]
 
     @property
     def topics(self) -> list[str]:

@@ -30,9 +30,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from redbroker.base.errors import KafkaError
 from redbroker.broker.api_index import INDEX
-from redbroker.broker.authorizer import Right
 from redbroker.broker.requests.admin import short_message
 from redbroker.engine.groups.errors import coordinator_error
+from redbroker.security.rights import Right
 from redbroker.wire import schema
 
 if TYPE_CHECKING:

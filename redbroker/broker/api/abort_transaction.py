@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from redbroker.admin.reports.transactions import finish
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
-from redbroker.reports.transactions import finish
+from redbroker.security.rights import Right
 
 API = api(
     key=21_060,

@@ -9,11 +9,11 @@ from typing import Any
 
 from redbroker.base.errors import KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.machines.transaction import ProducerEpoch
+from redbroker.security.rights import Right
 
 API = api(
     key=25,

@@ -14,9 +14,9 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.security.quotas import Changes, check_quota, entity_of, in_kafka_order, pack_quotas
+from redbroker.security.rights import Right
 
 API = api(
     key=49,

@@ -14,10 +14,10 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import in_turns, refresh_topics
 from redbroker.broker.requests.config_resources import log_dir
+from redbroker.security.rights import Right
 
 API = api(
     key=34,

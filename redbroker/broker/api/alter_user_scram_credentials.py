@@ -11,8 +11,8 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
+from redbroker.security.rights import Right
 from redbroker.security.scram import ITERATIONS_MAX, ITERATIONS_MIN, Mechanism, from_salted_password
 from redbroker.security.users import ONLY_SUPER_USERS, Users, field_of, is_protected, name_problem
 

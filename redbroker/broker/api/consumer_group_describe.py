@@ -14,11 +14,11 @@ from functools import partial
 from typing import Any
 
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.group_descriptions import assignment_of, error_response, groups_response, require_group
 from redbroker.machines.assignors import NONE
 from redbroker.machines.consumer_group import ConsumerGroup
+from redbroker.security.rights import Right
 
 API = api(
     key=69,

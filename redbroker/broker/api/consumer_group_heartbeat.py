@@ -22,12 +22,12 @@ from uuid import uuid4
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.group_descriptions import assignment_of
 from redbroker.broker.requests.groups import invalid_ids
 from redbroker.machines.assignors import Partitions
 from redbroker.machines.consumer_group import ConsumerHeartbeat
+from redbroker.security.rights import Right
 from redbroker.settings.config import Settings
 
 API = api(

@@ -14,7 +14,6 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import (
     check_assignments,
@@ -25,6 +24,7 @@ from redbroker.broker.requests.admin import (
     repeated,
     short_message,
 )
+from redbroker.security.rights import Right
 
 API = api(
     key=37,

@@ -19,7 +19,6 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import (
     check_assignments,
@@ -31,6 +30,7 @@ from redbroker.broker.requests.admin import (
 )
 from redbroker.broker.requests.config_resources import topic_configs
 from redbroker.engine.metadata.topic import Topic
+from redbroker.security.rights import Right
 
 API = api(
     key=19,

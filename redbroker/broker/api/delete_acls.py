@@ -14,9 +14,9 @@ import anyio.lowlevel
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.api.describe_acls import current_rules, filter_of
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.security.acls import AclBinding
+from redbroker.security.rights import Right
 
 API = api(
     key=31,

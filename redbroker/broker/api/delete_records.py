@@ -14,12 +14,12 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition, portions
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import CHUNK, refresh_topics, repeated
 from redbroker.broker.requests.topic_lookup import known_topic, with_partition
 from redbroker.engine.audit.changes import places
 from redbroker.engine.metadata.topic import Topic
+from redbroker.security.rights import Right
 
 API = api(
     key=21,

@@ -14,9 +14,9 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import existing_topic, for_each, refresh_topics, repeated, short_message
+from redbroker.security.rights import Right
 from redbroker.wire.schema import NULL_UUID
 
 API = api(

@@ -13,9 +13,9 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.security.acls import AclFilter, AclRules, Operation, PatternType, Permission, ResourceType
+from redbroker.security.rights import Right
 
 API = api(
     key=29,

@@ -13,10 +13,10 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.config_resources import invalid
 from redbroker.security.quotas import KINDS, in_kafka_order, names_of, unpack_quotas
+from redbroker.security.rights import Right
 
 API = api(
     key=48,

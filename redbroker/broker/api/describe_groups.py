@@ -15,11 +15,11 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.group_descriptions import described_groups, require_group
 from redbroker.engine.groups.errors import coordinator_error
+from redbroker.security.rights import Right
 
 API = api(
     key=15,

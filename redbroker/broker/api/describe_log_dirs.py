@@ -18,11 +18,11 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import portions
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import CHUNK, refresh_topics
 from redbroker.broker.requests.config_resources import log_dir
 from redbroker.engine.metadata.topic import Topic
+from redbroker.security.rights import Right
 
 API = api(
     key=35,

@@ -12,10 +12,10 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import portions
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import CHUNK
 from redbroker.broker.requests.topic_lookup import find_topics
+from redbroker.security.rights import Right
 
 API = api(
     key=61,

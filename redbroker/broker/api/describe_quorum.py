@@ -21,11 +21,11 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.engine.storage import read_address
 from redbroker.machines.quorum.report import QuorumReport
+from redbroker.security.rights import Right
 
 API = api(
     key=55,

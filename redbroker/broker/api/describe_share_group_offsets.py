@@ -13,7 +13,6 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import for_each, short_message
 from redbroker.broker.requests.topic_lookup import UNKNOWN, find_topics
@@ -21,6 +20,7 @@ from redbroker.engine.groups.errors import coordinator_error
 from redbroker.engine.groups.lag import Lag
 from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.share_group import ShareGroup
+from redbroker.security.rights import Right
 from redbroker.wire.primitives import NULL_UUID
 
 API = api(

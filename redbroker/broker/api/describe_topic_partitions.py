@@ -17,10 +17,11 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import ResourceType, Right
+from redbroker.broker.authorizer import ResourceType
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import INTERNAL_TOPICS, in_turns, refresh_topics
 from redbroker.engine.metadata.topic import Topic, check_name
+from redbroker.security.rights import Right
 
 API = api(
     key=75,

@@ -12,11 +12,11 @@ from uuid import UUID
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import for_each
 from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.machines.transaction import Transaction
+from redbroker.security.rights import Right
 
 API = api(
     key=65,

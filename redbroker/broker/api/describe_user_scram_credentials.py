@@ -10,8 +10,8 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
+from redbroker.security.rights import Right
 from redbroker.security.scram import Mechanism, ScramCredential
 from redbroker.security.users import users_of
 

@@ -12,9 +12,9 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics
+from redbroker.security.rights import Right
 
 API = api(
     key=43,

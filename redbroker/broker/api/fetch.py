@@ -34,13 +34,13 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import Broker, Draining, RequestContext
 from redbroker.broker.requests.topic_lookup import find_topics, outdated
 from redbroker.broker.state.fetch_sessions import FetchContext, Results, WantedPartition
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.quotas import CONSUMER_BYTES
+from redbroker.security.rights import Right
 from redbroker.wire.records import count_records, with_offset
 
 API = api(

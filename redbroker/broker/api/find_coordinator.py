@@ -16,9 +16,9 @@ from uuid import UUID
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import in_turns
+from redbroker.security.rights import Right
 
 API = api(
     key=10,

@@ -12,9 +12,9 @@ from __future__ import annotations
 from typing import Any
 
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.machines.classic_group import Heartbeat as HeartbeatEvent
+from redbroker.security.rights import Right
 
 API = api(
     key=12,

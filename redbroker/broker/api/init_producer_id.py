@@ -17,10 +17,10 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.machines.transaction import ProducerEpoch
+from redbroker.security.rights import Right
 
 API = api(
     key=22,

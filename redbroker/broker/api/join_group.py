@@ -22,11 +22,11 @@ from uuid import uuid4
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.groups import delayed, remove_member
 from redbroker.engine.groups.errors import coordinator_error
 from redbroker.machines.classic_group import JoinGroup, JoinGroupResponse
+from redbroker.security.rights import Right
 
 API = api(
     key=11,

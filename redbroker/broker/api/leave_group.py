@@ -13,9 +13,9 @@ import contextlib
 from typing import Any
 
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.machines.classic_group import Leave, LeaveGroup, LeaveGroupResponse
+from redbroker.security.rights import Right
 
 API = api(
     key=13,

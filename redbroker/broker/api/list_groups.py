@@ -13,9 +13,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.engine.groups.group_types import GROUP_TYPES
+from redbroker.security.rights import Right
 
 API = api(
     key=16,

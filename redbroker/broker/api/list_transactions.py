@@ -11,11 +11,11 @@ from __future__ import annotations
 from typing import Any
 
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import in_turns
 from redbroker.machines.subscriptions import matcher
 from redbroker.machines.transaction import Transaction
+from redbroker.security.rights import Right
 
 API = api(
     key=66,

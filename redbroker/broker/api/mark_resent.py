@@ -12,10 +12,10 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.engine.log.offset_ranges import LEASE_MS, load_resent, save_resent, take_resending
 from redbroker.engine.metadata.topic import Topic
+from redbroker.security.rights import Right
 
 API = api(
     key=21_059,

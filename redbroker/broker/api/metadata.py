@@ -23,11 +23,12 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import ResourceType, Right
+from redbroker.broker.authorizer import ResourceType
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import INTERNAL_TOPICS, for_each, in_turns
 from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.metadata.topic import Topic, check_name
+from redbroker.security.rights import Right
 from redbroker.wire.schema import NULL_UUID, Encoded, Struct, encoder
 
 API = api(

@@ -20,12 +20,12 @@ from typing import Any
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.commits import response_with, store_offsets
 from redbroker.engine.audit.changes import places
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.groups.offsets import Commit
+from redbroker.security.rights import Right
 
 API = api(
     key=8,

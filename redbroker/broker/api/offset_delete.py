@@ -13,10 +13,10 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
+from redbroker.security.rights import Right
 
 API = api(
     key=47,

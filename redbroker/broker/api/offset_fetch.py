@@ -19,12 +19,12 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import for_each
 from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Committed
+from redbroker.security.rights import Right
 
 API = api(
     key=9,

@@ -14,11 +14,11 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.topic_lookup import find_topics, outdated, with_partition
 from redbroker.broker.state.leader_epochs import check_leader_epoch
 from redbroker.engine.metadata.topic import Topic
+from redbroker.security.rights import Right
 
 API = api(
     key=23,

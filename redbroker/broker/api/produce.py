@@ -28,7 +28,6 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError, without_servers
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.topic_lookup import UNKNOWN, find_topics, known_topic, outdated
 from redbroker.broker.requests.transactional_appends import append_again, enter_transaction
@@ -36,6 +35,7 @@ from redbroker.broker.session import CloseConnection
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
 from redbroker.engine.metadata.topic import Topic
+from redbroker.security.rights import Right
 from redbroker.wire.records import (
     has_null_keys,
     iter_records,

@@ -1,6 +1,6 @@
 """Report: Returns what a command shows of a topic, group or transaction, as JSON. Kafka does not have this API.
 
-* `redbroker/reports/index.py` lists the reports. Another name is UNSUPPORTED_VERSION.
+* `redbroker/admin/reports/index.py` lists the reports. Another name is UNSUPPORTED_VERSION.
 * A report omits the topics, groups and transactional ids that the client may not describe.
 * The report `principal` is the name of the client itself, and needs no right.
 """
@@ -12,13 +12,13 @@ from typing import Any
 
 import orjson
 
+from redbroker.admin.reports import Question
+from redbroker.admin.reports.index import REPORTS
 from redbroker.base.errors import ErrorCode, KafkaError, without_servers
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics
-from redbroker.reports import Question
-from redbroker.reports.index import REPORTS
+from redbroker.security.rights import Right
 
 API = api(
     key=21_058,

@@ -14,11 +14,11 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.share_acknowledgements import acknowledge, check_member
 from redbroker.broker.state.share_sessions import BEGIN, END
+from redbroker.security.rights import Right
 
 API = api(
     key=79,

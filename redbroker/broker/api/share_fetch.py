@@ -25,7 +25,6 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import Draining, RequestContext
 from redbroker.broker.requests.admin import refresh_topics, short_message
 from redbroker.broker.requests.share_acknowledgements import acknowledge, check_member
@@ -34,6 +33,7 @@ from redbroker.broker.state.share_sessions import BEGIN, END, Partition, ShareSe
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.reader import Delivery
 from redbroker.security.quotas import CONSUMER_BYTES
+from redbroker.security.rights import Right
 from redbroker.wire.records import count_records, with_offset
 
 API = api(

@@ -17,13 +17,13 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.group_descriptions import assignment_of
 from redbroker.broker.requests.groups import require_group_type
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.machines.reconciliation import LEAVE
 from redbroker.machines.share_group import JOIN, ShareHeartbeat
+from redbroker.security.rights import Right
 from redbroker.settings.config import Settings
 
 API = api(

@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any
 
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.group_descriptions import error_response, groups_response, require_group, require_topics
 from redbroker.broker.requests.streams_groups import task_ids
@@ -20,6 +19,7 @@ from redbroker.machines.streams.assignor import Task, Tasks
 from redbroker.machines.streams.group import StreamsGroup
 from redbroker.machines.streams.member import Member
 from redbroker.machines.streams.topology import InternalTopic
+from redbroker.security.rights import Right
 
 TOPIC = """
                         name               str    0+

@@ -16,7 +16,6 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api, create_topics
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.group_descriptions import require_topics
 from redbroker.broker.requests.groups import require_group_type
@@ -25,6 +24,7 @@ from redbroker.machines.streams.group import StreamsGroup
 from redbroker.machines.streams.heartbeat import StreamsResponse
 from redbroker.machines.streams.internal_topics import Status
 from redbroker.machines.streams.topology import InternalTopic, Topology, check, check_names
+from redbroker.security.rights import Right
 from redbroker.settings.config import Settings
 
 API = api(

@@ -16,13 +16,13 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.commits import response_with, store_offsets
 from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.groups.offsets import Commit
 from redbroker.machines.transaction import ProducerEpoch
+from redbroker.security.rights import Right
 
 API = api(
     key=28,

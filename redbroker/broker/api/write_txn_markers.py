@@ -16,12 +16,12 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import for_each
 from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.transaction import ProducerEpoch
+from redbroker.security.rights import Right
 
 API = api(
     key=27,

@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.engine.groups.offsets import Commit
+from redbroker.security.rights import Right
 from redbroker.wire.schema import Struct
 
 

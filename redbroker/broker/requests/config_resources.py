@@ -22,11 +22,11 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import existing_topic, in_turns, refresh_topics, repeated, short_message
 from redbroker.engine.metadata.rendezvous import Worker
 from redbroker.machines.classic_group import INITIAL_DELAY_MS
+from redbroker.security.rights import Right
 from redbroker.settings.config import Settings
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.types import Config, ConfigSource, Described, Source

@@ -13,7 +13,7 @@ from uuid import UUID
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import portions
-from redbroker.broker.authorizer import ResourceType, Right
+from redbroker.broker.authorizer import ResourceType
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import in_turns, short_message
 from redbroker.broker.requests.groups import rejected_groups
@@ -21,6 +21,7 @@ from redbroker.engine.groups.errors import coordinator_error
 from redbroker.machines.assigned_group import AssignedGroup
 from redbroker.machines.assignors import Partitions
 from redbroker.machines.reconciliation import partitions_to_json
+from redbroker.security.rights import Right
 from redbroker.wire.schema import Struct
 
 CHUNK = 50

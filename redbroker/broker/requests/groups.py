@@ -9,12 +9,12 @@ from typing import Any, TypeVar
 import anyio
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import Draining, RequestContext
 from redbroker.broker.requests.admin import in_turns
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.machines.classic_group import Leave, LeaveGroup
 from redbroker.machines.reconciliation import LEAVE_STATIC
+from redbroker.security.rights import Right
 
 REMOVE_TIMEOUT_S = 5.0
 NAME_CHARACTERS_MAX = 4_096

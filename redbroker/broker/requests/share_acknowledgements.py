@@ -8,11 +8,11 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Any, Literal
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.authorizer import Right
 from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.broker.state.share_sessions import Partition, ShareSession
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
+from redbroker.security.rights import Right
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext

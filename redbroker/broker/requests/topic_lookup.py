@@ -13,10 +13,10 @@ from uuid import UUID
 from redbroker.base.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
-    from redbroker.broker.authorizer import Right
     from redbroker.broker.request_context import RequestContext
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.metadata.topics import Topics
+    from redbroker.security.rights import Right
 
 __all__ = ["UNKNOWN", "find_topics", "known_topic", "outdated", "with_partition"]
 

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Sequence
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.authorizer import Right
 from redbroker.broker.request_context import RequestContext
 from redbroker.engine.groups.errors import STORAGE_ERRORS
 from redbroker.engine.log.log import Append, Appended
 from redbroker.engine.transactions.writes import OUTDATED
 from redbroker.machines.transaction import ProducerEpoch
+from redbroker.security.rights import Right
 
 __all__ = ["append_again", "enter_transaction"]
 

@@ -22,7 +22,7 @@ from redbroker.console.app import application
 from redbroker.console.checkup import Checkup
 from redbroker.console.context import Console
 from redbroker.console.history import History
-from redbroker.operations.schema_values import SchemaValues
+from redbroker.operations.records.schema_values import SchemaValues
 
 if TYPE_CHECKING:
     import socket

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from starlette.routing import Route
 
+from redbroker.admin.moments import moment_ms
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.broker.audit import Event, line_of_command, line_of_note
 from redbroker.console.context import console_of, visitor_of
@@ -27,7 +28,6 @@ from redbroker.console.pages.audit_events import (
 from redbroker.console.rendering import page
 from redbroker.engine.audit.stored_audit import DROPPED, Line, Part
 from redbroker.engine.metadata.features import STORES_AUDIT
-from redbroker.operations.moments import moment_ms
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -15,7 +15,7 @@ from redbroker.console.context import console_of, topic_of, visitor_of
 from redbroker.console.pages.message import HEADERS_MAX
 from redbroker.console.rendering import page
 from redbroker.console.values import TEXT_CHARS, indented, shown
-from redbroker.operations.dead_letters import (
+from redbroker.operations.dead_letters.letters import (
     Letter,
     cause_kind,
     dead_letter_topics,
@@ -25,7 +25,7 @@ from redbroker.operations.dead_letters import (
     span_of,
     waiting_in,
 )
-from redbroker.operations.retries import waiting_retries
+from redbroker.operations.dead_letters.retries import waiting_retries
 
 if TYPE_CHECKING:
     from starlette.requests import Request

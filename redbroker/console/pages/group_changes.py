@@ -11,6 +11,10 @@ import orjson
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
+from redbroker.admin.groups import plan_seek, require_deletable, require_no_streams, seek, selected, snapshot
+from redbroker.admin.lookups import topic_named
+from redbroker.admin.moments import moment_ms
+from redbroker.admin.positions import Position
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
 from redbroker.base.types import TopicPartition
 from redbroker.console.access import Right
@@ -20,10 +24,6 @@ from redbroker.console.forms import form_of
 from redbroker.console.rendering import page
 from redbroker.engine.audit.changes import places
 from redbroker.engine.groups.maintenance import require_empty
-from redbroker.operations.groups import plan_seek, require_deletable, require_no_streams, seek, selected, snapshot
-from redbroker.operations.lookups import topic_named
-from redbroker.operations.moments import moment_ms
-from redbroker.operations.positions import Position
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

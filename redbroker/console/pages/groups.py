@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.routing import Route
 
+from redbroker.admin.groups import not_found
+from redbroker.admin.reports import Question
+from redbroker.admin.reports.groups import rows_of, snapshot
 from redbroker.base.errors import KafkaError
 from redbroker.console.access import Right
 from redbroker.console.context import console_of, visitor_of
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
 from redbroker.engine.log.log import values
-from redbroker.operations.groups import not_found
 from redbroker.operations.wording import ranges
-from redbroker.reports import Question
-from redbroker.reports.groups import rows_of, snapshot
 
 if TYPE_CHECKING:
     from starlette.requests import Request

@@ -17,7 +17,7 @@ from redbroker.console.search.matching import EVERYTHING
 from redbroker.console.search.scanning import Scan
 from redbroker.console.values import shown
 from redbroker.engine.log.log import Read
-from redbroker.operations.payload import Payload
+from redbroker.operations.records.payload import Payload
 from redbroker.wire.compression import NAMES
 from redbroker.wire.records import read_header
 

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.routing import Route
 
+from redbroker.admin.counts import records_between
+from redbroker.admin.positions import Position, resolve
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.console.access import Right
 from redbroker.console.context import console_of, from_console, topic_of, visitor_of
@@ -21,8 +23,6 @@ from redbroker.console.search.scanning import Scan
 from redbroker.console.values import shown
 from redbroker.engine.health.status import COUNT_CALLS_MAX
 from redbroker.engine.log.log import Bounds, Read, ReadResult
-from redbroker.operations.counts import records_between
-from redbroker.operations.positions import Position, resolve
 
 if TYPE_CHECKING:
     from starlette.requests import Request

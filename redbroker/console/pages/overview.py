@@ -33,10 +33,10 @@ from redbroker.console.pages.problems import (
 from redbroker.console.rendering import page
 from redbroker.engine.quorum.overview import Overview
 from redbroker.engine.quorum.overview import overview as voters_overview
-from redbroker.operations.dead_letters import dead_letter_topics, waiting_in
-from redbroker.operations.exposure import ending_certificates
-from redbroker.operations.findings import Finding, alike
-from redbroker.operations.quorum_health import STOPPED, Health, health
+from redbroker.operations.dead_letters.letters import dead_letter_topics, waiting_in
+from redbroker.operations.doctor.exposure import ending_certificates
+from redbroker.operations.doctor.findings import Finding, alike
+from redbroker.operations.doctor.quorum_health import STOPPED, Health, health
 
 if TYPE_CHECKING:
     from starlette.requests import Request

@@ -10,13 +10,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, get_args
 
 from redbroker.engine.health.rejections import REJECTIONS, REJECTS_ALL
-from redbroker.operations.findings import STOPS_ALL, alike
-from redbroker.operations.quorum_health import STOPPED, WELL
+from redbroker.operations.doctor.findings import STOPS_ALL, alike
+from redbroker.operations.doctor.quorum_health import STOPPED, WELL
 from redbroker.operations.wording import age, counted
 
 if TYPE_CHECKING:
-    from redbroker.operations.findings import Finding
-    from redbroker.operations.quorum_health import Health
+    from redbroker.operations.doctor.findings import Finding
+    from redbroker.operations.doctor.quorum_health import Health
 
 __all__ = ["Master", "Problem", "Verdict", "of_checks", "of_cluster", "of_groups", "of_letters", "without_names"]
 

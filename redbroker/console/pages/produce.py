@@ -11,6 +11,7 @@ import orjson
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
+from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.client.producer.producer import Producer
 from redbroker.console.access import Right
@@ -20,7 +21,6 @@ from redbroker.console.forms import form_of
 from redbroker.console.pages.message import PATH, message_at, place_of
 from redbroker.console.rendering import page
 from redbroker.console.values import CONTROLS, shown
-from redbroker.operations.clusters import DELIVERY_TIMEOUT_MS
 from redbroker.wire.record_set import Record
 
 if TYPE_CHECKING:

@@ -20,8 +20,8 @@ from redbroker.console.forms import form_of
 from redbroker.console.pages.dead_letters import RECENT_MAX, RECENT_S, letter_page, offsets_of, offsets_text
 from redbroker.console.pages.produce import data_of
 from redbroker.console.rendering import page
-from redbroker.operations.dead_letters import cause_kind, recent, resent_of, span_of, waiting_in
-from redbroker.operations.resending import BusyError, Selection, resend
+from redbroker.operations.dead_letters.letters import cause_kind, recent, resent_of, span_of, waiting_in
+from redbroker.operations.dead_letters.resending import BusyError, Selection, resend
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
+from redbroker.admin.counts import records_between
+from redbroker.admin.topics import readable_configs
 from redbroker.base.errors import KafkaError
 from redbroker.console.access import Right
 from redbroker.console.context import console_of, topic_of, visitor_of
@@ -16,8 +18,6 @@ from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
 from redbroker.console.summary import duration
 from redbroker.engine.health.status import COUNT_CALLS_MAX
-from redbroker.operations.counts import records_between
-from redbroker.operations.topics import readable_configs
 from redbroker.operations.wording import size
 from redbroker.settings.kafka_configs.types import INT_MAX, LONG_MAX, ConfigSource
 from redbroker.settings.kafka_configs.values import without_units

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
+from redbroker.admin.positions import Position
+from redbroker.admin.topics import bounds_of, deletion_warnings, grow, plan_trim, records_in, trim
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.console.access import Right
 from redbroker.console.context import console_of, topic_of, visitor_of
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
 from redbroker.console.rendering import page
-from redbroker.operations.positions import Position
-from redbroker.operations.topics import bounds_of, deletion_warnings, grow, plan_trim, records_in, trim
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

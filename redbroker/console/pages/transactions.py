@@ -11,6 +11,7 @@ from uuid import UUID
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
+from redbroker.admin.reports.transactions import check_abortable, existing, finish, first_offsets, partitions, row
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
 from redbroker.console.access import Right
@@ -19,7 +20,6 @@ from redbroker.console.faults import sentence_of
 from redbroker.console.forms import form_of
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
-from redbroker.reports.transactions import check_abortable, existing, finish, first_offsets, partitions, row
 
 if TYPE_CHECKING:
     from starlette.requests import Request

@@ -11,6 +11,7 @@ import anyio.to_thread
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
+from redbroker.admin.users import check_password, password_fields, removed_fields
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.console.access import Right
 from redbroker.console.context import console_of, visitor_of
@@ -23,7 +24,6 @@ from redbroker.console.pages.security import ROWS_MAX, as_field, change_security
 from redbroker.console.rendering import page
 from redbroker.operations.acls import grouped
 from redbroker.operations.names import check_plain, check_typed, user_name
-from redbroker.operations.users import check_password, password_fields, removed_fields
 from redbroker.security.acls import ANY_USER, CLUSTER_NAME, AclBinding
 from redbroker.security.scram import Mechanism
 from redbroker.security.users import (

@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
+from redbroker.admin.moments import moment_ms
 from redbroker.base.errors import UsageError
-from redbroker.operations.moments import moment_ms
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.engine.log.log import Read, ReadResult
-from redbroker.operations.payload import Payload
+from redbroker.operations.records.payload import Payload
 from redbroker.wire.records import HEADER_BYTES, read_header
 
 if TYPE_CHECKING:

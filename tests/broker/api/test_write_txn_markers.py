@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import write_txn_markers
-from redbroker.broker.authorizer import Authorizer, Right
+from redbroker.broker.authorizer import Authorizer
 from redbroker.broker.session import Session
+from redbroker.security.rights import Right
 from tests.support.requests import error_codes
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.authorizer import Right
 from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.metadata.topic import Topic
+from redbroker.security.rights import Right
 
 
 class Topics:

@@ -12,10 +12,10 @@ from typing import Any
 from redbroker import Admin, Connection, Producer, RedBroker, Retry
 from redbroker.console.pages.dead_letters import offsets_of, offsets_text
 from redbroker.engine.log.log import Append
-from redbroker.operations.dead_letters import cause_kind, recent, span_of
-from redbroker.operations.reader import Reader
-from redbroker.operations.resending import BusyError, Selection, resend
-from redbroker.operations.retries import waiting_retries
+from redbroker.operations.dead_letters.letters import cause_kind, recent, span_of
+from redbroker.operations.dead_letters.resending import BusyError, Selection, resend
+from redbroker.operations.dead_letters.retries import waiting_retries
+from redbroker.operations.records.reader import Reader
 from redbroker.security.acls import Operation, ResourceType
 from redbroker.wire.records import Record, build_batch
 from tests.support.console import Site, allow, as_alice
@@ -89,7 +89,7 @@ def test_new_dead_letters_are_a_problem_until_they_are_resent(site: Site) -> Non
 
 def test_all_letters_with_one_cause_are_resent_once_by_many_requests(site: Site, tab: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr("redbroker.console.pages.resending.REQUEST_S", 0.0)
-    monkeypatch.setattr("redbroker.operations.resending.PORTION", 1)
+    monkeypatch.setattr("redbroker.operations.dead_letters.resending.PORTION", 1)
     site.run(fill)
     tab.goto("/dead-letters/orders.dlq")
     tab.locator("#causes tbody tr").first.get_by_role("link", name="resend").click()

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from redbroker import Admin, Connection, Consumer, Producer
+from redbroker.admin.positions import Position
+from redbroker.admin.reports.applications import applications_of
 from redbroker.base.errors import UsageError
 from redbroker.console.pages.group_changes import partition_numbers, position_of
 from redbroker.engine.groups.offsets import Commit
 from redbroker.machines.classic_group import Leave, LeaveGroup
-from redbroker.operations.positions import Position
-from redbroker.reports.applications import applications_of
 from redbroker.security.acls import Operation, ResourceType
 from tests.support.console import Site, allow, as_alice
 from tests.support.members import Member

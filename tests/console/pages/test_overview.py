@@ -25,9 +25,9 @@ from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.workers import Workers
 from redbroker.engine.redis.checks import Finding, check_server
-from redbroker.operations.exposure import ending_certificates
-from redbroker.operations.findings import STOPS_ALL
-from redbroker.operations.quorum_health import Health
+from redbroker.operations.doctor.exposure import ending_certificates
+from redbroker.operations.doctor.findings import STOPS_ALL
+from redbroker.operations.doctor.quorum_health import Health
 from redbroker.settings.config import Settings
 from tests.support.background import running
 from tests.support.command import command

@@ -26,7 +26,7 @@ from redbroker.broker.api import (
     describe_client_quotas,
     describe_user_scram_credentials,
 )
-from redbroker.broker.authorizer import CLUSTER_NAME, AclRules, Operation, ResourceType, Right
+from redbroker.broker.authorizer import CLUSTER_NAME, AclRules, Operation, ResourceType
 from redbroker.broker.server import Server, serving
 from redbroker.console.hosting.proxy import Proxy
 from redbroker.console.hosting.serving import serve
@@ -36,6 +36,7 @@ from redbroker.engine.metadata.security import Security
 from redbroker.operations.acls import word_of
 from redbroker.security.acls import AclBinding
 from redbroker.security.quotas import PRODUCER_BYTES, QuotaEntity, pack_quotas
+from redbroker.security.rights import Right
 from redbroker.security.scram import Mechanism, derive
 from redbroker.security.users import field_of
 from redbroker.settings.config import Settings

@@ -18,7 +18,7 @@ from redbroker.engine import Engine
 from redbroker.engine.redis.rights import acl_rules, script_commands, voter_rules
 from redbroker.engine.scripts import LUA
 from redbroker.engine.storage import StorageError
-from redbroker.operations.findings import examine
+from redbroker.operations.doctor.findings import examine
 from redbroker.settings.config import Settings
 from tests.support.clusters import a_master
 from tests.support.command import command

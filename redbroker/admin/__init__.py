@@ -1,0 +1,1 @@
+"""Every question and change of an operator."""

@@ -1,0 +1,170 @@
+"""The topics that a user may see, and their changes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from redbroker.admin.remote.connection import checked
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.topic import Topic, check_name
+from redbroker.security.rights import Right
+from redbroker.settings.kafka_configs.values import parse_configs, topic_defaults
+
+if TYPE_CHECKING:
+    from redbroker.admin.remote.connection import PortConnection
+
+log = logging.getLogger(logger_name(__name__))
+
+THROTTLED_MAX = 10
+UNKNOWN_CONFIGS = topic_defaults({}, {}) | {"retention.ms": "-1", "max.message.bytes": str(32 << 20)}
+"""For topics whose configs are not read, or hidden. They limit nothing, so the worker decides."""
+TOPIC, SET, DELETE = 2, 0, 1  # in IncrementalAlterConfigs
+
+
+class PortTopics:
+    """Like `engine.topics`. Only `find` returns topics with their configs, if the user may see them."""
+
+    def __init__(self, connection: PortConnection) -> None:
+        self._connection = connection
+        self._topics: dict[str, Topic] = {}
+        self._operations: dict[str, int] = {}  # what the user may do, as bits
+        self._found: set[str] = set()
+
+    def all(self) -> Mapping[str, Topic]:
+        """The topics by name."""
+        return self._topics
+
+    def get(self, name: str) -> Topic | None:
+        """The topic, if it exists and is visible."""
+        return self._topics.get(name)
+
+    def default(self, config: str) -> str:
+        """The value of a config that limits nothing."""
+        return UNKNOWN_CONFIGS[config]
+
+    def allows(self, right: Right, name: str) -> bool:
+        """Whether the user had a right on a topic when it was read."""
+        return bool(self._operations.get(name, 0) >> right.operation & 1)
+
+    def is_readable(self, name: str) -> bool:
+        """Whether the user may read the records of a topic."""
+        return self.allows(Right.READ_TOPIC, name)
+
+    async def require_readable(self, name: str) -> None:
+        """Raise if the user may not read a topic. Otherwise, an empty one would hide this."""
+        if not self.is_readable(name):
+            raise await self._connection.refusal(Right.READ_TOPIC, name)
+
+    async def reload(self) -> None:
+        """Read all topics."""
+        self._topics, self._found = {}, set()
+        for each in await self._metadata(None):
+            self._put(checked(each))
+
+    async def find(self, name: str) -> Topic | None:
+        """The topic. Raises TOPIC_AUTHORIZATION_FAILED if the user may not know whether it exists."""
+        if name not in self._topics:
+            [result] = await self._metadata([{"name": name}])
+            if result.error_code in (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_TOPIC_EXCEPTION):
+                return None
+            if error := await self._connection.error(result, Right.DESCRIBE_TOPIC, name):
+                raise error
+            self._put(result)
+        if name not in self._found and self.allows(Right.DESCRIBE_CONFIGS_TOPIC, name):
+            found = await self._connection.report("topic.configs", name)
+            defaults = topic_defaults(found["dynamic"], found["static"])
+            self._topics[name] = replace(self._topics[name], configs=found["own"], defaults=defaults)
+            self._found.add(name)
+        return self._topics[name]
+
+    async def _metadata(self, topics: list[dict[str, str]] | None) -> list[Any]:
+        response = await self._connection.ask(
+            "metadata", topics=topics, allow_auto_topic_creation=False, include_topic_authorized_operations=True
+        )
+        return list(checked(response).topics)
+
+    def _put(self, result: Any) -> None:
+        self._topics[result.name] = Topic(
+            result.name, result.topic_id, len(result.partitions), defaults=UNKNOWN_CONFIGS
+        )
+        self._operations[result.name] = result.topic_authorized_operations
+
+    async def create(
+        self, name: str, partitions: int | None, configs: Mapping[str, str], *, validate_only: bool = False
+    ) -> Topic:
+        """Create a topic."""
+        parsed = parse_configs(configs)
+        topic = {
+            "name": name, "num_partitions": min(partitions or -1, 2**31 - 1), "replication_factor": -1,
+            "configs": [{"name": key, "value": value} for key, value in parsed.items()],
+        }  # fmt: skip
+        result = await self._change("create_topics", "topics", topics=[topic], validate_only=validate_only)
+        count = result.num_partitions
+        if count < 0:  # as in Kafka, only those who may see configs get the number
+            found = None if validate_only or partitions else await self._visible(name)
+            count = found.partitions if found else partitions or 0
+        return Topic(name, result.topic_id, count, parsed)
+
+    async def _change(self, api: str, results: str, /, **fields: Any) -> Any:
+        """Return the one result of a request. Above the quota for topic changes, pause and repeat it."""
+        for _ in range(THROTTLED_MAX):
+            response = await self._connection.ask_once(api, **fields)
+            [result] = getattr(response, results)
+            if result.error_code != ErrorCode.THROTTLING_QUOTA_EXCEEDED:
+                break
+            log.warning(
+                "The quota for topic changes is used up: waiting for %.0f s.", response.throttle_time_ms / 1_000
+            )
+            await asyncio.sleep(response.throttle_time_ms / 1_000)
+        return checked(result)
+
+    async def _visible(self, name: str) -> Topic | None:
+        await self.reload()
+        return self.get(name)
+
+    async def ensure(self, name: str) -> Topic:
+        """The topic. If there is none, create it."""
+        check_name(name)
+        try:
+            await self.create(name, None, {})
+        except KafkaError as error:
+            if error.code is not ErrorCode.TOPIC_ALREADY_EXISTS:
+                raise
+        return await self._existing(name)
+
+    async def _existing(self, name: str) -> Topic:
+        if (topic := await self.find(name)) is None:
+            raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {name}")
+        return topic
+
+    async def delete(self, name: str) -> None:
+        """Delete a topic with its records."""
+        await self._change("delete_topics", "responses", topics=[{"name": name}])
+
+    async def grow(self, name: str, to: int, *, validate_only: bool = False) -> Topic:
+        """Add partitions."""
+        topic, wanted = await self._existing(name), {"name": name, "count": min(to, 2**31 - 1), "assignments": None}
+        await self._change("create_partitions", "results", topics=[wanted], validate_only=validate_only)
+        return replace(topic, partitions=to)
+
+    async def configure(
+        self, name: str, set: Mapping[str, str], unset: Iterable[str] = (), *, validate_only: bool = False
+    ) -> Topic:
+        """Remove the configs in `unset`, then add those in `set`."""
+        topic, changes = await self._existing(name), dict.fromkeys(unset) | dict(set)
+        configs = [
+            {"name": key, "config_operation": DELETE if value is None else SET, "value": value}
+            for key, value in changes.items()
+        ]
+        resources = [{"resource_type": TOPIC, "resource_name": name, "configs": configs}]
+        response = await self._connection.ask(
+            "incremental_alter_configs", resources=resources, validate_only=validate_only
+        )
+        checked(response.responses[0])
+        kept = {key: value for key, value in topic.configs.items() if key not in changes}
+        return replace(topic, configs=parse_configs(kept | dict(set)))

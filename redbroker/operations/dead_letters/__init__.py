@@ -1,0 +1,1 @@
+"""Dead letters and waiting retries: finds them, and sends letters again."""

@@ -1,0 +1,1 @@
+"""Reads records without a group, and decodes them for people."""
