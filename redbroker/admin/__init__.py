@@ -1,1 +1,9 @@
-"""Every question and change of an operator."""
+"""Every question and change of an operator, once: for the SDK's `Admin`, the commands and the console.
+
+topics.py, groups.py, streams.py      check the rights and the guards, and plan a change
+cluster.py                            the calls that they need; there are two ways to a cluster:
+    over_redis.py                         makes a change, and writes its audit line. Kafka's handlers use it, too
+    remote/                               sends it to a worker
+caller.py                             who asks: what they may see and change, and their audit log
+reports/                              answers as JSON, which a worker also sends through the Kafka port
+"""

@@ -4,28 +4,29 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypedDict
 
-from redbroker.admin.cluster import is_port, report
-from redbroker.admin.lookups import find_topic, quoted, topic_named
-from redbroker.admin.positions import Position, resolve
-from redbroker.admin.reports import everything
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError, did_you_mean, raised
+from redbroker.admin.cluster import MovedMeanwhileError, RefusedError
+from redbroker.admin.lookups import find_topic, quoted
+from redbroker.admin.positions import Place, PlaceError, Position, exact_offsets, resolve
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, did_you_mean
 from redbroker.base.retry_topics import retry_stems
 from redbroker.base.types import TopicPartition
-from redbroker.engine.audit.changes import places
-from redbroker.engine.groups.offsets import Commit
+from redbroker.security.rights import Right
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.admin.reports.groups import Snapshot
-    from redbroker.engine import Engine
+
+Move = TypedDict("Move", {"topic": str, "partition": int, "from": int | None, "to": int, "change": int | None})
+"""A row of a plan. `change` is the number of offsets that are skipped, or if it is negative, read again. `from` and
+`change` are None without a committed offset."""
 
 
 async def offsets_of(cluster: Cluster, name: str) -> Mapping[TopicPartition, int]:
     """Where a group continues in each partition that it has begun to read. Raises GROUP_ID_NOT_FOUND."""
-    if (found := await report(cluster, "group.offsets", name)) is None:
+    if (found := await cluster.report("group.offsets", name)) is None:
         raise await not_found(cluster, name)
     return _by_partition(found)
 
@@ -34,18 +35,18 @@ def _by_partition(found: Mapping[str, Any] | None) -> dict[TopicPartition, int]:
     return {TopicPartition(topic, number): offset for topic, number, offset in (found["offsets"] if found else ())}
 
 
-async def not_found(cluster: Cluster, name: str, visible: Callable[[str], bool] = everything) -> KafkaError:
-    """GROUP_ID_NOT_FOUND, with a similar `visible` name if there is one."""
-    names = [each.name for each in await cluster.groups.list() if visible(each.name)]
+async def not_found(cluster: Cluster, name: str) -> KafkaError:
+    """GROUP_ID_NOT_FOUND, with a similar name that the caller sees."""
+    names = [each.name for each in await cluster.groups() if cluster.caller.sees_group(each.name)]
     meant = did_you_mean(name, names, "; `redbroker group list` shows all groups.")
     return KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"there is no group {quoted(name)}{meant}")
 
 
-async def snapshot(cluster: Cluster, name: str, visible: Callable[[str], bool] = everything) -> Snapshot:
-    """The current state of a group. Raises GROUP_ID_NOT_FOUND, with a similar `visible` name if there is one."""
-    seen: Snapshot | None = await report(cluster, "group.snapshot", name)
+async def snapshot(cluster: Cluster, name: str) -> Snapshot:
+    """The current state of a group. Raises GROUP_ID_NOT_FOUND, with a similar name if there is one."""
+    seen: Snapshot | None = await cluster.report("group.snapshot", name)
     if seen is None:
-        raise await not_found(cluster, name, visible)
+        raise await not_found(cluster, name)
     return seen
 
 
@@ -53,9 +54,11 @@ async def snapshot(cluster: Cluster, name: str, visible: Callable[[str], bool] =
 
 
 async def require_no_streams(cluster: Cluster, name: str, instead: str) -> None:
-    """Raise if a group belongs to a stream application: its offsets are stored with its state."""
-    if await report(cluster, "group.is_application", name):
-        raise UsageError(f"{name} is a stream application, whose offsets belong to its state; fix: redbroker {instead}")
+    """Raise `RefusedError` if a group belongs to a stream application: its offsets are stored with its state."""
+    if await cluster.report("group.is_application", name):
+        raise RefusedError(
+            f"{name} is a stream application, whose offsets belong to its state; fix: redbroker {instead}"
+        )
 
 
 def retry_topics(cluster: Cluster, name: str, topics: Collection[str]) -> set[str]:
@@ -63,14 +66,14 @@ def retry_topics(cluster: Cluster, name: str, topics: Collection[str]) -> set[st
 
     If such a topic is read again, its records are handled again, in addition to those of the topic they came from.
     """
-    stems = {stem for each in cluster.topics.all() for stem in retry_stems(each, name)}
+    stems = {stem for each in cluster.topics() for stem in retry_stems(each, name)}
     return {each for each in topics if re.sub(r"\.retry-[0-9]+$", "", each) in stems - {each}}
 
 
 async def internal_topics(cluster: Cluster, name: str) -> list[str]:
     """Return the repartition topics and changelogs of a streams group that exist. They have its state."""
-    found = await report(cluster, "group.offsets", name) or {}
-    return [each for each in found.get("internal", ()) if cluster.topics.get(each)]
+    found = await cluster.report("group.offsets", name) or {}
+    return [each for each in found.get("internal", ()) if cluster.topics().get(each)]
 
 
 async def selected(cluster: Cluster, name: str, words: Collection[str]) -> tuple[dict[str, list[int]], list[str]]:
@@ -93,7 +96,7 @@ async def selected(cluster: Cluster, name: str, words: Collection[str]) -> tuple
         left_out = retry_topics(cluster, name, {each for each, _ in committed})
         skipped = left_out.union(await internal_topics(cluster, name))
         for each, partition in committed:
-            if cluster.topics.get(each) and each not in skipped:
+            if cluster.topics().get(each) and each not in skipped:
                 found[each].add(partition)
         if not found:
             raise UsageError(f"group {name} has no committed offsets; fix: name topics with --topic")
@@ -102,19 +105,16 @@ async def selected(cluster: Cluster, name: str, words: Collection[str]) -> tuple
 
 async def plan_seek(
     cluster: Cluster, name: str, position: Position, partitions: Mapping[str, Sequence[int]]
-) -> list[dict[str, Any]]:
-    """Return a row {topic, partition, from, to, change} for each of the partitions of a group. Changes nothing.
-
-    `change` is the number of offsets that are skipped, or if it is negative, read again. `from` and `change` are None
-    without a committed offset; a shift leaves such partitions out.
+) -> list[Move]:
+    """Return a row for each of the partitions of a group; for a shift, only with a committed offset. Changes nothing.
 
     Raises NON_EMPTY_GROUP if the group has members, because they would overwrite the new offsets.
     """
-    await report(cluster, "group.require_empty", name)
-    committed = _by_partition(await report(cluster, "group.offsets", name))
-    rows: list[dict[str, Any]] = []
+    await cluster.report("group.require_empty", name)
+    committed = _by_partition(await cluster.report("group.offsets", name))
+    rows: list[Move] = []
     for each, numbers in partitions.items():
-        topic = cluster.topics.all()[each]
+        topic = cluster.topics()[each]
         before = {at.partition: offset for at, offset in committed.items() if at.topic == each}
         wanted = [number for number in numbers if number in before or position.kind != "shift"]
         starts = await resolve(cluster, topic, Position("start"), wanted)
@@ -125,72 +125,61 @@ async def plan_seek(
     return rows
 
 
-async def seek(cluster: Cluster, name: str, rows: Collection[Mapping[str, Any]]) -> None:
-    """Commit the offsets of a plan: all of them, or none. Those of a share group are changed one after another.
+async def carry_out(cluster: Cluster, name: str, plan: Collection[Move]) -> None:
+    """Commit the offsets of a plan: all of them, or none. A repeated call changes nothing.
 
     Raises `UsageError` if the plan no longer fits: another process has committed an offset, or retention has deleted
-    the record. Raises NON_EMPTY_GROUP if the group has members. A repeated call changes nothing.
+    the record.
     """
-    for topic in {row["topic"] for row in rows}:
-        ends = {row["partition"]: row["to"] for row in rows if row["topic"] == topic}
-        existing = topic_named(cluster, topic)
-        if unknown := set(ends).difference(range(existing.partitions)):
-            raise UsageError(existing.partition_error(min(unknown)))
-        bounds = await cluster.log.bounds([(existing, number) for number in ends])
-        for (number, offset), bound in zip(ends.items(), map(raised, bounds), strict=True):
-            if not bound.log_start_offset <= offset <= bound.high_watermark:
-                logs = f"has the offsets {bound.log_start_offset} to {bound.high_watermark}"
-                raise UsageError(f"{topic}:{number} now {logs}, not {offset}. So nothing was moved; plan again.")
-    moved = {TopicPartition(row["topic"], row["partition"]): row["to"] for row in rows}
-    found = await report(cluster, "group.offsets", name)
-    share, before = bool(found and found["share"]), _by_partition(found)
-    for at, row in zip(moved, rows, strict=True) if share or is_port(cluster) else ():  # else a script compares them
-        if before.get(at) not in (row["from"], row["to"]):
-            raise _moved_meanwhile(str(at))
-    if is_port(cluster):
-        await cluster.groups.move(name, moved, share=share)
-        return
-    async with cluster.changes.recording("move offsets", group=name, offsets=places(moved)):
-        if share:
-            offsets = {(topic_named(cluster, at.topic), at.partition): offset for at, offset in moved.items()}
-            for result in await cluster.share_offsets.move(name, offsets):
-                raised(result)
-        else:
-            await _seek_consumers(cluster, name, rows)
+    rows = {TopicPartition(row["topic"], row["partition"]): row for row in plan}
+    offsets, planned = {at: row["to"] for at, row in rows.items()}, {at: row["from"] for at, row in rows.items()}
+    await _require_movable(cluster, name, offsets)
+    try:
+        await exact_offsets(cluster, offsets)
+    except PlaceError as error:
+        raise UsageError(f"{error.message} So nothing was moved; plan again.") from None
+    found = await cluster.report("group.offsets", name)
+    committed = _by_partition(found)
+    for at, to in offsets.items():
+        if committed.get(at) not in (planned[at], to):
+            raise MovedMeanwhileError(at)
+    await cluster.move_offsets(name, offsets, planned, share=bool(found and found["share"]))
 
 
-async def _seek_consumers(engine: Engine, name: str, rows: Collection[Mapping[str, Any]]) -> None:
-    entries = {field.decode(): (entry, found.offset) for field, entry, found in await engine.offsets.entries(name)}
-    known = []
-    for row in rows:
-        place = f"{row['topic']}:{row['partition']}"
-        entry, offset = entries.get(place, (b"", -1))
-        if offset not in (-1 if row["from"] is None else row["from"], row["to"]):
-            raise _moved_meanwhile(place)
-        known.append(entry)
-    commits = [Commit(row["topic"], row["partition"], row["to"]) for row in rows]
-    if changed := await engine.offsets.move(name, commits, known):
-        raise _moved_meanwhile(f"{changed.topic}:{changed.partition}")
+async def seek(
+    cluster: Cluster, name: str, places: Mapping[TopicPartition, Place], *, force: bool = False
+) -> dict[TopicPartition, int]:
+    """Commit offsets without a plan, and return them. Raises NON_EMPTY_GROUP if the group has members."""
+    await _require_movable(cluster, name, places, force=force)
+    await cluster.report("group.require_empty", name)
+    offsets = await exact_offsets(cluster, places)
+    found = await cluster.report("group.offsets", name)
+    await cluster.move_offsets(name, offsets, {}, share=bool(found and found["share"]))
+    return offsets
 
 
-def _moved_meanwhile(place: str) -> UsageError:
-    return UsageError(
-        f"Another process has committed an offset of {place} meanwhile. So nothing was moved; plan again."
-    )
+async def _require_movable(
+    cluster: Cluster, name: str, partitions: Iterable[TopicPartition], *, force: bool = False
+) -> None:
+    cluster.caller.require_change(Right.READ_GROUP, name)
+    if not force:
+        await require_no_streams(cluster, name, f"streams reset {name} --to start")
+    for topic in {at.topic for at in partitions}:
+        cluster.caller.require_change(Right.READ_TOPIC, topic)
 
 
-async def require_deletable(cluster: Cluster, name: str) -> int:
-    """Return the number of committed offsets of a group. Raises if it does not exist, has members, or runs streams."""
-    await require_no_streams(cluster, name, f"streams delete {name}")
-    await report(cluster, "group.require_empty", name)
-    return len(await offsets_of(cluster, name))
+async def require_deletable(cluster: Cluster, name: str, *, force: bool = False) -> None:
+    """Raise if a group has members, or belongs to a stream application."""
+    cluster.caller.require_change(Right.DELETE_GROUP, name)
+    if not force:
+        await require_no_streams(cluster, name, f"streams delete {name}")
+    await cluster.report("group.require_empty", name)
 
 
-async def delete_groups(cluster: Cluster, names: Sequence[str]) -> None:
-    """Delete groups with their offsets. Raises the first error, after it has deleted the others."""
-    results = await cluster.groups.delete(names)
-    if not is_port(cluster):
-        for name, error in zip(names, results, strict=True):
-            await cluster.changes.record("delete group", group=name, failure=error)
-    for result in results:
-        raised(result)
+async def delete_groups(cluster: Cluster, names: Sequence[str], *, force: bool = False) -> None:
+    """Delete groups with their offsets. If all are deletable, the first error is raised after the others are gone."""
+    for name in names:
+        await require_deletable(cluster, name, force=force)
+    for name, error in zip(names, await cluster.delete_groups(names), strict=True):
+        if error is not None:
+            raise await not_found(cluster, name) if error.code is ErrorCode.GROUP_ID_NOT_FOUND else error

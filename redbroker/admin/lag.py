@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from redbroker.admin.cluster import report
 from redbroker.admin.groups import not_found
 
 if TYPE_CHECKING:
@@ -17,9 +16,9 @@ async def lag_rows(cluster: Cluster, names: list[str]) -> list[dict[str, Any]]:
 
     Without names, a group that cannot be read has a row with the error.
     """
-    rows: list[dict[str, Any]] = [] if names else await report(cluster, "groups.lag")
+    rows: list[dict[str, Any]] = [] if names else await cluster.report("groups.lag")
     for name in names:
-        if (found := await report(cluster, "group.lag", name)) is None:
+        if (found := await cluster.report("group.lag", name)) is None:
             raise await not_found(cluster, name)
         rows += found
     return sorted(rows, key=by_lag)

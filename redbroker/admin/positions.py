@@ -13,8 +13,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 from redbroker.admin.counts import records_between
+from redbroker.admin.lookups import find_topic
 from redbroker.admin.moments import is_future, moment_ms, moment_text
-from redbroker.base.errors import UsageError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
+from redbroker.base.types import TopicPartition
 from redbroker.base.units import time_ms
 
 if TYPE_CHECKING:
@@ -25,6 +27,12 @@ if TYPE_CHECKING:
 STEPS_MAX = 20
 """How often `last` goes back for records that transaction markers have replaced. Each step usually halves them."""
 CENTURY_MS = range(946_684_800_000, 4_102_444_800_000)
+Place = Literal["start", "end"] | int
+"""A position in one partition, as programs name it."""
+
+
+class PlaceError(KafkaError):
+    """A topic does not have this partition, or a log this offset."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +64,13 @@ class Position:
             f"{word!r} is not a position: use start, end, OFFSET, -N (the last N) or @TIME (@2h, @2026-01-31T12:00)"
         )
 
+    @property
+    def note(self) -> str:
+        """What a time in the future means: it can be a mistake, such as a wrong time zone. Empty for all others."""
+        if self.kind != "time" or not is_future(self.value):
+            return ""
+        return f"{moment_text(self.value)} is in the future, so it means the end, unless records have a later time"
+
 
 def _moment_ms(word: str) -> int:
     """`2h` ago, or a time that `moment_ms` reads."""
@@ -79,19 +94,16 @@ async def resolve(
 ) -> dict[int, int]:
     """The offset of the position in each of these partitions, between log start offset and high watermark.
 
-    `current` has the offsets that a shift begins at. Raises `UsageError` if a time is in the future, or an offset is a
-    time: every log ends before it. `until`: that is as good as the end.
+    `current` has the offsets that a shift begins at. A time after the last record is the end. Raises `UsageError` if an
+    offset is a time: every log ends before it. `until`: that is as good as the end.
     """
     wanted = list(partitions)
     for partition in wanted:
         if not 0 <= partition < topic.partitions:
             raise UsageError(topic.partition_error(partition))
-    bounds = [raised(bound) for bound in await cluster.log.bounds([(topic, partition) for partition in wanted])]
+    bounds = [raised(bound) for bound in await cluster.bounds(topic, wanted)]
     if position.kind == "time":
-        found = await cluster.log.find_time([(topic, partition, position.value) for partition in wanted])
-        hits = [raised(answer) for answer in found]
-        if not (until or any(hits)) and is_future(position.value):
-            raise UsageError(f"{moment_text(position.value)} is in the future; fix: use a time that has passed, or end")
+        hits = map(raised, await cluster.find_time(topic, wanted, position.value))
         offsets = [bound.high_watermark if hit is None else hit[0] for hit, bound in zip(hits, bounds, strict=True)]
         return dict(zip(wanted, offsets, strict=True))
     if position.kind == "shift":
@@ -102,6 +114,22 @@ async def resolve(
         _require_no_time(topic, position.value, bounds)
     at = {each: _within(position, bound) for each, bound in zip(wanted, bounds, strict=True)}
     return await _last(cluster, topic, position.value, at, bounds) if position.kind == "last" else at
+
+
+async def exact_offsets(cluster: Cluster, places: Mapping[TopicPartition, Place]) -> dict[TopicPartition, int]:
+    """The offset of each place. One outside of its log raises `PlaceError`."""
+    found = dict.fromkeys(places, 0)
+    for name in dict.fromkeys(at.topic for at in places):
+        topic, wanted = await find_topic(cluster, name), [at for at in places if at.topic == name]
+        for at in wanted:
+            if not 0 <= at.partition < topic.partitions:
+                raise PlaceError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, topic.partition_error(at.partition))
+        for at, bound in zip(wanted, await cluster.bounds(topic, [at.partition for at in wanted]), strict=True):
+            start, end, place = raised(bound).log_start_offset, raised(bound).high_watermark, places[at]
+            found[at] = offset = start if place == "start" else end if place == "end" else place
+            if not (isinstance(offset, int) and start <= offset <= end):
+                raise PlaceError(ErrorCode.OFFSET_OUT_OF_RANGE, f"{at} has offsets {start} to {end}, not {place}.")
+    return found
 
 
 async def _last(

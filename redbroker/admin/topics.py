@@ -1,21 +1,27 @@
-"""What operators do with topics: count records, find who needs them, and delete old ones with a preview."""
+"""What operators ask about topics, and their changes. Each change first checks the right and its guards."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.admin.cluster import is_port, report
+from redbroker.admin.cluster import RefusedError
 from redbroker.admin.counts import records_between
-from redbroker.admin.lookups import topic_named
+from redbroker.admin.lookups import find_topic, topic_named
 from redbroker.admin.moments import is_future, moment_text
 from redbroker.admin.positions import Position, resolve
-from redbroker.admin.reports import everything
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
 from redbroker.base.types import TopicPartition
-from redbroker.engine.audit.changes import record_trim
+from redbroker.security.rights import Right
 from redbroker.settings.kafka_configs.types import ConfigSource, Described
-from redbroker.settings.kafka_configs.values import describe_topic, static_configs
+from redbroker.settings.kafka_configs.values import (
+    ConfigValue,
+    check_topic_config,
+    describe_topic,
+    static_configs,
+    without_units,
+)
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -29,12 +35,12 @@ DAMAGED = {ErrorCode.CORRUPT_MESSAGE, ErrorCode.UNKNOWN_SERVER_ERROR}
 
 async def bounds_of(cluster: Cluster, topic: Topic) -> list[Bounds]:
     """The bounds of every partition of a topic; the first error is raised."""
-    return [raised(bound) for bound in await cluster.log.bounds([(topic, index) for index in range(topic.partitions)])]
+    return [raised(bound) for bound in await cluster.bounds(topic, range(topic.partitions))]
 
 
 async def bucket_bytes(cluster: Cluster, topic: Topic) -> list[int]:
     """The bytes of each partition in the bucket. Redis can have the newest of these records, too."""
-    return await report(cluster, "topic.bucket_bytes", topic.name) or [0] * topic.partitions
+    return await cluster.report("topic.bucket_bytes", topic.name) or [0] * topic.partitions
 
 
 async def record_counts(cluster: Cluster, topic: Topic, bounds: Sequence[Bounds]) -> list[int]:
@@ -49,7 +55,7 @@ async def records_in(cluster: Cluster, topic: Topic) -> int:
 
     A damaged partition has none, because consumers cannot read them any more.
     """
-    found = await cluster.log.bounds([(topic, number) for number in range(topic.partitions)])
+    found = await cluster.bounds(topic, range(topic.partitions))
     bounds = {
         number: raised(each)
         for number, each in enumerate(found)
@@ -63,7 +69,7 @@ async def records_in(cluster: Cluster, topic: Topic) -> int:
 
 async def configs_of(cluster: Cluster, topic: Topic, *, readable: bool) -> list[Described]:
     """All configs of a topic, with the values in effect. `readable`: as `readable_configs`."""
-    found = await report(cluster, "topic.configs", topic.name)
+    found = await cluster.report("topic.configs", topic.name)
     described = describe_topic(topic.configs, found["dynamic"], found["static"])
     return _with_copies(described, found["copies"]) if readable else described
 
@@ -85,38 +91,79 @@ def _with_copies(described: Iterable[Described], copies: str) -> list[Described]
     ]
 
 
-async def deletion_warnings(cluster: Cluster, name: str, visible: Callable[[str], bool] = everything) -> list[str]:
-    """Who still needs a topic, as sentences. They name only `visible` applications."""
-    readers = [each["id"] for each in await report(cluster, "topic.applications", name)]
-    shown = [each for each in readers if each is not None and visible(each)]
-    hidden = [f"A stream application that you may not see reads {name}."] * (len(shown) < len(readers))
-    return [f"The stream application {each} reads {name}." for each in shown] + hidden
+async def deletion_warnings(cluster: Cluster, name: str) -> list[str]:
+    """Who still needs a topic, as sentences."""
+    readers = [each for each, _ in await _applications(cluster, name)]
+    hidden = [f"A stream application that you may not see reads {name}."] * (None in readers)
+    return [f"The stream application {each} reads {name}." for each in readers if each is not None] + hidden
 
 
-async def grow(
-    cluster: Cluster, name: str, to: int, *, dry_run: bool = False, visible: Callable[[str], bool] = everything
-) -> tuple[int, int]:
-    """Add partitions to a topic. Returns the number before and after.
+async def _applications(cluster: Cluster, name: str) -> list[tuple[str | None, bool]]:
+    """The stream applications that read a topic, and whether they have state for it. A hidden one has no id."""
+    found, sees = await cluster.report("topic.applications", name), cluster.caller.sees_group
+    return [(each["id"] if each["id"] and sees(each["id"]) else None, each["has_state"]) for each in found]
 
-    Raises `UsageError` if a stream application has state for its partitions, because keys would move to others. The
-    error names only a `visible` application.
+
+# --- changes ------------------------------------------------------------------------------------------------------
+
+
+async def create_topic(
+    cluster: Cluster, name: str, partitions: int | None, configs: Mapping[str, ConfigValue], *,
+    if_not_exists: bool = False, dry_run: bool = False,
+) -> Topic | None:  # fmt: skip
+    """Create a topic. Times and sizes in `configs` can have units. With `if_not_exists`, None if it exists."""
+    if if_not_exists and name in cluster.topics():  # this needs no right to create it
+        return None
+    try:
+        return await cluster.create_topic(name, partitions, without_units(configs), validate_only=dry_run)
+    except KafkaError as error:
+        if if_not_exists and error.code is ErrorCode.TOPIC_ALREADY_EXISTS:
+            return None
+        raise
+
+
+async def delete_topic(cluster: Cluster, name: str) -> None:
+    """Delete a topic with its records. Show its `deletion_warnings` first."""
+    cluster.caller.require_change(Right.DELETE_TOPIC, name)
+    await find_topic(cluster, name)
+    await cluster.delete_topic(name)
+
+
+async def alter_configs(
+    cluster: Cluster, name: str, put: Mapping[str, ConfigValue], unset: Collection[str], *, dry_run: bool = False
+) -> Topic:
+    """Use the defaults of the configs in `unset` again, then set those in `put`. Times and sizes can have units."""
+    cluster.caller.require_change(Right.ALTER_CONFIGS_TOPIC, name)
+    topic = await find_topic(cluster, name)
+    for each in unset:
+        if each not in topic.configs:  # a later version may have set it
+            check_topic_config(each)
+    return await cluster.alter_configs(name, without_units(put), unset, validate_only=dry_run)
+
+
+async def add_partitions(cluster: Cluster, name: str, to: int, *, dry_run: bool = False, force: bool = False) -> int:
+    """Raise the number of partitions of a topic. Returns the number before.
+
+    Raises `RefusedError` if a stream application has state for its partitions, because keys would move to others.
     """
-    before = topic_named(cluster, name).partitions
-    for reader in [each["id"] for each in await report(cluster, "topic.applications", name) if each["has_state"]]:
-        if reader is None or not visible(reader):
-            raise UsageError(f"a stream application that you may not see has state for the partitions of {name}")
-        raise UsageError(
-            f"the stream application {reader} has state for the partitions of {name}, and keys would move to others;"
-            f" fix: redbroker streams reset {reader}, or streams delete {reader}"
-        )
-    topic = await cluster.topics.grow(name, to, validate_only=dry_run)
-    return before, topic.partitions
+    cluster.caller.require_change(Right.ALTER_TOPIC, name)
+    before = (await find_topic(cluster, name)).partitions
+    for reader, has_state in () if force or to <= before else await _applications(cluster, name):
+        if has_state and reader is None:
+            raise RefusedError(f"a stream application that you may not see has state for the partitions of {name}")
+        if has_state:
+            raise RefusedError(
+                f"the stream application {reader} has state for the partitions of {name}, and keys would move to"
+                f" others; fix: redbroker streams reset {reader}, or streams delete {reader}"
+            )
+    await cluster.add_partitions(name, to, validate_only=dry_run)
+    return before
 
 
 def require_deletable_records(topic: Topic) -> None:
-    """Raise if the records of a topic must not be deleted, as DeleteRecords does in Kafka."""
+    """Raise `RefusedError` if the records of a topic must not be deleted, as DeleteRecords does in Kafka."""
     if topic.compacted and not topic.deleting:
-        raise UsageError(
+        raise RefusedError(
             f"{topic.name} is compacted: it keeps the newest record of each key; fix: set its config cleanup.policy to"
             " compact,delete"
         )
@@ -138,11 +185,23 @@ async def plan_trim(
     return targets, await records_between(cluster, topic, starts, ends)
 
 
-async def trim(cluster: Cluster, topic: Topic, targets: Mapping[int, int]) -> dict[int, int]:
-    """Delete the records before these offsets. Returns the new log start offset of each partition."""
-    require_deletable_records(topic)
-    starts = await cluster.log.trim([(topic, index, target) for index, target in targets.items()])
-    partitions = [TopicPartition(topic.name, index) for index in targets]
-    if not is_port(cluster):
-        await record_trim(cluster.changes, dict(zip(partitions, starts, strict=True)))
-    return dict(zip(targets, map(raised, starts), strict=True))
+async def trim(
+    cluster: Cluster, before: Mapping[TopicPartition, int], *, force: bool = False
+) -> dict[TopicPartition, int]:
+    """Delete the records before these offsets. Returns the new log start offsets. A refused call deletes nothing."""
+    targets = defaultdict[str, dict[int, int]](dict)
+    for at, offset in before.items():
+        targets[at.topic][at.partition] = offset
+    for name in targets:
+        cluster.caller.require_change(Right.DELETE_TOPIC, name)
+        topic = await find_topic(cluster, name)
+        if not force:
+            require_deletable_records(topic)
+    starts = {
+        TopicPartition(name, number): start
+        for name, offsets in targets.items()
+        for number, start in zip(
+            offsets, await cluster.delete_records(topic_named(cluster, name), offsets), strict=True
+        )
+    }
+    return {at: raised(starts[at]) for at in before}

@@ -7,11 +7,12 @@ is in Redis. The exceptions are `fetch_sessions` and `share_sessions`, which cli
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable
 from typing import TYPE_CHECKING, TypeVar
 
+from redbroker.admin.caller import Caller
+from redbroker.admin.over_redis import OverRedis
 from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import FoldedLog
 from redbroker.base.timeouts import timeout
@@ -27,7 +28,6 @@ from redbroker.broker.state.frame_budget import FrameBudget
 from redbroker.broker.state.leader_epochs import LeaderEpochs
 from redbroker.broker.state.share_sessions import ShareSessions
 from redbroker.metrics import Metrics
-from redbroker.security.changes import described
 from redbroker.security.rights import Right
 
 if TYPE_CHECKING:
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from redbroker.broker.state.fetch_sessions import FetchContext, FetchSessions
     from redbroker.engine import Engine
     from redbroker.engine.log.following import Follower
-    from redbroker.engine.metadata.security import Fields
     from redbroker.settings.config import Settings
 
 T = TypeVar("T")
@@ -125,7 +124,7 @@ class Broker:
             follower.wake(False)
 
 
-class RequestContext:
+class RequestContext(Caller):
     """The context of one request.
 
     `version` is that of the `api`. `session` is the client's when the request began. `connection` is what its
@@ -222,49 +221,13 @@ class RequestContext:
             event, self.session, api=self.api, operation=operation, resource=f"{kind}:{name}", **details
         )
 
-    async def change_security(self, **tables: Fields) -> None:
-        """Change `users`, `acls` or `quotas`, and record each field in the audit log.
+    @property
+    def cluster(self) -> OverRedis:
+        """Makes the changes that administration has, too, with their audit lines. It checks no rights."""
+        return OverRedis(self.engine, self)
 
-        See `changed` for an error.
-        """
-        failure: KafkaError | None = None
-        try:
-            await self.engine.security.change(**tables)
-        except KafkaError as error:
-            failure = error
-            raise
-        finally:
-            for table, fields in tables.items():
-                for field, value in fields.items():
-                    self.changed(**described(table, field, value), failure=failure)
-
-    def changed(self, change: str, *, failure: KafkaError | None = None, **details: str) -> None:
-        """Record in the audit log that this request has changed something. `change_security` calls this itself.
-
-        If it may be stored in spite of a `failure`, for example because the connection to Redis was lost, the line has
-        the error. After another failure, nothing has changed, and there is no line.
-        """
-        if failure is not None:
-            if not failure.may_be_done:
-                return
-            details["error"] = failure.message
+    async def write_line(self, change: str, details: dict[str, str]) -> None:
         self.broker.audit.record(Event.CHANGED, self.session, api=self.api, change=change, **details)
-
-    @contextlib.contextmanager
-    def trying(self, change: str, **details: str) -> Iterator[None]:
-        """Record the change if the block fails after it may have made it. After a success, the caller does."""
-        try:
-            yield
-        except KafkaError as error:
-            self.changed(change, failure=error, **details)
-            raise
-
-    @contextlib.contextmanager
-    def changing(self, change: str, **details: str) -> Iterator[None]:
-        """Record the change that the block makes."""
-        with self.trying(change, **details):
-            yield
-        self.changed(change, failure=None, **details)
 
     def require(self, right: Right, name: str = CLUSTER_NAME, *, then: Right | None = None) -> None:
         """Raise the authorization error of the resource's type if the client does not have the right.

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from redbroker.admin.security import security_of
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import printable
 from redbroker.cli.completion import group_names, topic_names
@@ -101,7 +100,7 @@ def add(
         warn(check_resource(*resource))
 
     async def work(cluster: Cluster) -> bool:
-        security = security_of(cluster)
+        security = cluster.security
         if not (known := name in await security.users()) and name != "*":
             check_one_name(name, "acl add")
         if not dry_run:
@@ -193,7 +192,7 @@ def remove(
     if not acls or (dry_run and output is Format.JSON):
         return
     if confirm(f"remove {counted(len(acls), 'ACL')}", yes=yes, dry_run=dry_run):
-        with_cluster(settings, lambda cluster: security_of(cluster).remove_acls(acls))
+        with_cluster(settings, lambda cluster: cluster.security.remove_acls(acls))
         if output is Format.JSON:
             print_acls(acls, output, "")
         else:
@@ -224,7 +223,7 @@ def is_doubtful(name: str) -> bool:
 
 async def selected(cluster: Cluster, filters: list[AclFilter]) -> list[AclBinding]:
     """Return the stored ACLs that a filter matches."""
-    return [acl for acl in await security_of(cluster).acls() if any(each.matches(acl) for each in filters)]
+    return [acl for acl in await cluster.security.acls() if any(each.matches(acl) for each in filters)]
 
 
 def print_acls(acls: list[AclBinding], output: Format, nothing: str) -> None:

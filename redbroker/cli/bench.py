@@ -55,6 +55,7 @@ async def measure(
     engine: Engine, producer: Producer, topic: Topic, records: int, record_bytes: int, output: Format
 ) -> list[dict[str, Any]]:
     """The rows of the table: batched append, read, serial append."""
+    from redbroker.admin.over_redis import OverRedis
     from redbroker.cli.produce import send
     from redbroker.operations.records.reader import Reader
     from redbroker.wire.records import NO_TIMESTAMP, Record
@@ -70,10 +71,9 @@ async def measure(
             advance(count)
     rows = [_rate("append, batched", records, record_bytes, time.perf_counter() - began, output)]
 
-    partitions = range(topic.partitions)
-    reader = Reader(
-        engine, topic, dict.fromkeys(partitions, 0), await resolve(engine, topic, Position("end"), partitions)
-    )
+    cluster, partitions = OverRedis(engine), range(topic.partitions)
+    ends = await resolve(cluster, topic, Position("end"), partitions)
+    reader = Reader(cluster, topic, dict.fromkeys(partitions, 0), ends)
     began = time.perf_counter()
     read = 0
     with progress("read", total=records) as advance:

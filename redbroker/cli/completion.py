@@ -13,8 +13,6 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from redbroker.admin.cluster import is_port, report
-from redbroker.admin.reports.applications import applications_of
 from redbroker.base.timeouts import timeout
 from redbroker.cli import login
 from redbroker.cli.running import cluster_settings
@@ -39,12 +37,12 @@ def completes(names: Names) -> Callable[[typer.Context, str], list[str]]:
 
 @completes
 async def topic_names(cluster: Cluster) -> Iterable[str]:
-    return cluster.topics.all()
+    return cluster.topics()
 
 
 @completes
 async def group_names(cluster: Cluster) -> Iterable[str]:
-    return [each.name for each in await cluster.groups.list()]
+    return [each.name for each in await cluster.groups()]
 
 
 @completes
@@ -56,21 +54,18 @@ async def queue_names(cluster: Cluster) -> Iterable[str]:
 
 @completes
 async def application_ids(cluster: Cluster) -> Iterable[str]:
-    return () if is_port(cluster) else await applications_of(cluster).all()
+    return await cluster.applications()
 
 
 @completes
 async def transactional_ids(cluster: Cluster) -> Iterable[str]:
-    if is_port(cluster):
-        return [each["transactional_id"] for each in await report(cluster, "transactions.rows")]
-    return await cluster.transactions.names()
+    return [each["transactional_id"] for each in await cluster.report("transactions.rows")]
 
 
 @completes
 async def user_names(cluster: Cluster) -> Iterable[str]:
-    from redbroker.admin.security import security_of
 
-    return await security_of(cluster).users()
+    return await cluster.security.users()
 
 
 def _found(ctx: typer.Context, incomplete: str, names: Names) -> list[str]:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer.core import TyperCommand
 
-from redbroker.admin.cluster import is_port
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.positions import Position, resolve
 from redbroker.base.errors import UsageError
@@ -21,7 +20,7 @@ from redbroker.cli.completion import topic_names
 from redbroker.cli.grep import Grep
 from redbroker.cli.output import for_terminal
 from redbroker.cli.running import cluster_settings
-from redbroker.cli.shared import Format, FormatOption, StorageOption, with_cluster
+from redbroker.cli.shared import Format, FormatOption, StorageOption, note, with_cluster
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
@@ -119,8 +118,8 @@ def command(
         from redbroker.operations.records.reader import RETRY_S, Reader, log_ends
 
         topic = await find_topic(cluster, name)
-        if is_port(cluster):
-            await cluster.topics.require_readable(name)
+        await cluster.require_readable(name)
+        note(position.note)
         starts = await resolve(cluster, topic, position, partition or range(topic.partitions))
         ends = None if follow else await resolve(cluster, topic, last, starts, until=True)
         reader = Reader(cluster, topic, starts, ends)

@@ -24,12 +24,13 @@ from redbroker.cli.completion import topic_names
 from redbroker.cli.consume import report_open_transactions
 from redbroker.cli.output import print_json, progress
 from redbroker.cli.running import settings_for
-from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, with_engine
+from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, over_redis
 from redbroker.operations.wording import counted
 from redbroker.wire.compression import NAMES
 from redbroker.wire.records import Record, build_batch, read_header, with_producer
 
 if TYPE_CHECKING:
+    from redbroker.admin.over_redis import OverRedis
     from redbroker.engine import Engine
     from redbroker.engine.log.log import Append
     from redbroker.engine.metadata.topic import Topic
@@ -53,24 +54,24 @@ def command(
 ) -> None:
     """Copy a topic with its configs and all current records to a new topic, but not those of open transactions."""
 
-    async def work(engine: Engine) -> dict[str, Any]:
+    async def work(cluster: OverRedis) -> dict[str, Any]:
         from redbroker.engine import Engine
         from redbroker.operations.records.reader import Reader
 
-        topic = topic_named(engine, source)
-        starts = await resolve(engine, topic, Position("start"), range(topic.partitions))
-        ends = await readable_ends(engine, topic)
+        topic = topic_named(cluster, source)
+        starts = await resolve(cluster, topic, Position("start"), range(topic.partitions))
+        ends = await readable_ends(cluster, topic)
         offsets = sum(ends.values()) - sum(starts.values())
         async with AsyncExitStack() as stack:
-            target = engine
+            target = engine = cluster.engine
             if to_storage is not None:
                 target = await stack.enter_async_context(Engine.open(settings_for(to_storage)))
                 target.changes.author, target.changes.api = engine.changes.author, engine.changes.api
             made = await target.topics.create(name, topic.partitions, topic.configs, validate_only=dry_run)
             facts = {"topic": source, "copy": name, "partitions": made.partitions}
             if dry_run:
-                return {**facts, "records": sum((await records_between(engine, topic, starts, ends)).values())}
-            reader, writer = Reader(engine, topic, starts, ends), BatchWriter(target, made)
+                return {**facts, "records": sum((await records_between(cluster, topic, starts, ends)).values())}
+            reader, writer = Reader(cluster, topic, starts, ends), BatchWriter(target, made)
             try:
                 with progress(f"copy {source}", total=offsets) as advance:
                     await move(reader, writer, advance)
@@ -81,7 +82,7 @@ def command(
             return {**facts, "records": writer.count}
 
     began_s = time.monotonic()
-    facts = with_engine(settings_for(storage), work)
+    facts = over_redis(settings_for(storage), work)
     if output is Format.JSON:
         print_json(facts)
     elif dry_run:
@@ -92,14 +93,14 @@ def command(
         )
 
 
-async def readable_ends(engine: Engine, topic: Topic) -> dict[int, int]:
+async def readable_ends(cluster: OverRedis, topic: Topic) -> dict[int, int]:
     """The current log end offset of each partition, as soon as all records before it are readable.
 
     Raises NOT_ENOUGH_REPLICAS if they do not become readable, because the copy would lack the newest records.
     """
     from redbroker.operations.records.reader import log_ends
 
-    ends, hidden = await log_ends(engine, topic, range(topic.partitions), engine.settings.storage_timeout_ms / 1_000)
+    ends, hidden = await log_ends(cluster, topic, range(topic.partitions), cluster.settings.storage_timeout_ms / 1_000)
     if hidden:
         raise KafkaError(
             ErrorCode.NOT_ENOUGH_REPLICAS,

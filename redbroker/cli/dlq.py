@@ -5,14 +5,13 @@ from __future__ import annotations
 import re
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import nullcontext
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from redbroker.admin.cluster import is_port
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.moments import moment_text
 from redbroker.base.errors import UsageError
@@ -40,6 +39,8 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.dead_letters.letters import Letter
     from redbroker.operations.dead_letters.resending import Resending
+    from redbroker.operations.dead_letters.senders import Sender
+    from redbroker.settings.config import Settings
     from redbroker.wire.records import Record
 
 app = typer.Typer(no_args_is_help=True, help="Show dead letters, and send them to their topics again.")
@@ -253,11 +254,11 @@ def resend(
     async def work() -> Resending:
         from redbroker.operations.dead_letters.resending import Selection, resend
 
-        async with connection_for(settings) if settings.bootstrap_server is None else port_for(settings) as connection:
+        async with sender_for(settings, name) as sender:
             with progress(f"resend {name}", total=count) as advance:
-                topic = await find_topic(connection if is_port(connection) else connection.engine, name)
-                selection = Selection(frozenset(chosen), again=bool(chosen), corrected=corrected)
-                return await resend(connection, topic, selection, advance)
+                return await resend(
+                    sender, Selection(frozenset(chosen), again=bool(chosen), corrected=corrected), advance
+                )
 
     outcome = run(work())
     sent, left, missing = outcome.sent, outcome.left, outcome.missing
@@ -272,3 +273,17 @@ def resend(
         report(problem)
     if problems:
         raise typer.Exit(1)
+
+
+@asynccontextmanager
+async def sender_for(settings: Settings, name: str) -> AsyncIterator[Sender]:
+    """For the letters of a topic: over Redis, or through the Kafka port."""
+    from redbroker.admin.over_redis import OverRedis
+    from redbroker.operations.dead_letters.senders import PortSender, RedisSender
+
+    if settings.bootstrap_server is None:
+        async with connection_for(settings) as connection:
+            yield RedisSender(connection, await find_topic(OverRedis(connection.engine), name))
+    else:
+        async with port_for(settings) as port:
+            yield PortSender(port, await find_topic(port, name))

@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.base import earlier_names
+from redbroker.base.errors import UsageError
 from redbroker.cli.output import console, print_json
 from redbroker.cli.running import run, settings_for
-from redbroker.cli.shared import Format, FormatOption, StorageOption
+from redbroker.cli.shared import Format, FormatOption, StorageOption, over_redis
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
+    from redbroker.admin.over_redis import OverRedis
     from redbroker.engine.redis.checks import Finding
     from redbroker.settings.config import Settings
 
@@ -52,7 +54,7 @@ def command(
 
     own = check_settings(settings)  # before Redis is asked: a wrong listener is an error
     if forget_worker is not None:
-        run(_forget(settings, forget_worker))
+        _forget(settings, forget_worker)
     facts, found = run(examine(settings))
     facts["python"] = describe()
     findings = sorted([*found, *own], key=lambda finding: finding.level != "risk")
@@ -67,15 +69,14 @@ def command(
         raise typer.Exit(AT_RISK)
 
 
-async def _forget(settings: Settings, address: str) -> None:
-    from redbroker.base.errors import UsageError
-    from redbroker.engine import Engine
-
-    async with Engine.open(settings) as engine:
-        if not await engine.workers.forget(address):
-            missing = ", ".join(await engine.workers.missing())
+def _forget(settings: Settings, address: str) -> None:
+    async def work(cluster: OverRedis) -> None:
+        if not await cluster.forget_worker(address):
+            missing = ", ".join(await cluster.engine.workers.missing())
             fix = f"; fix: use one of {missing}" if missing else ", and neither is any other"
             raise UsageError(f"the worker {address} is not missing{fix}")
+
+    over_redis(settings, work)
 
 
 def _print_acl(settings: Settings, user: RedisUser) -> None:

@@ -23,6 +23,7 @@ from redbroker.cli.shared import (
     YesOption,
     confirm,
     in_storage,
+    note,
     with_cluster,
 )
 from redbroker.operations.names import check_plain
@@ -54,7 +55,7 @@ def list_groups(
         wanted = " ".join(state).lower().replace(",", " ").split()
         return [
             {"group": each.name, "type": each.type, "protocol": each.protocol_type or None, "state": each.state}
-            for each in sorted(await cluster.groups.list())
+            for each in sorted(await cluster.groups())
             if not wanted or each.state.lower() in wanted
         ]
 
@@ -117,16 +118,17 @@ def seek(
     words = f"by {by:+,}" if to is None else f"to {to}"
     settings = cluster_settings(storage)
 
-    async def plan(cluster: Cluster) -> list[dict[str, Any]]:
+    async def plan(cluster: Cluster) -> list[groups.Move]:
         await groups.require_no_streams(cluster, name, f"streams reset {name} --to {to or 'start'}")
         partitions, left_out = await groups.selected(cluster, name, topic)
         if left_out:
             print(f"retry topics are not moved: {', '.join(left_out)}", file=sys.stderr)
         if await groups.internal_topics(cluster, name):
-            print(f"note: {STATE_STAYS}", file=sys.stderr)
+            note(STATE_STAYS)
+        note(position.note)
         rows = await groups.plan_seek(cluster, name, position, partitions)
-        if name not in (known := [each.name for each in await cluster.groups.list()]):
-            print(f"note: this creates the group {printable(name)}{did_you_mean(name, known)}", file=sys.stderr)
+        if name not in (known := [each.name for each in await cluster.groups()]):
+            note(f"this creates the group {printable(name)}{did_you_mean(name, known)}")
         return rows
 
     rows = with_cluster(settings, plan)
@@ -140,7 +142,7 @@ def seek(
         return
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
-    with_cluster(settings, lambda cluster: groups.seek(cluster, name, rows))
+    with_cluster(settings, lambda cluster: groups.carry_out(cluster, name, rows))
     print_result(output, f"moved {counted(len(rows), 'partition')} of {printable(name)}", rows)
 
 
@@ -153,15 +155,17 @@ def delete(
     dry_run: DryRunOption = False,
 ) -> None:
     """Delete groups with their committed offsets. Stop their members first."""
-    from redbroker.admin.groups import delete_groups, internal_topics, require_deletable
+    from redbroker.admin.groups import delete_groups, internal_topics, offsets_of, require_deletable
     from redbroker.operations.queues import queue_names
 
     settings = cluster_settings(storage)
 
     async def look(cluster: Cluster) -> tuple[int, list[str]]:
-        offsets = sum([await require_deletable(cluster, name) for name in groups])
+        for name in groups:
+            await require_deletable(cluster, name)
+        offsets = sum([len(await offsets_of(cluster, name)) for name in groups])
         if any([await internal_topics(cluster, name) for name in groups]):
-            print(f"note: {STATE_STAYS}", file=sys.stderr)
+            note(STATE_STAYS)
         return offsets, sorted({*groups}.intersection(await queue_names(cluster)))
 
     offsets, queues = with_cluster(settings, look)

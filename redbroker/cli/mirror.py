@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
+from redbroker.admin.caller import ThisProcess
 from redbroker.base.errors import UsageError
 from redbroker.base.text_files import as_utf8, without_quotes
 from redbroker.cli.output import print_json, print_result, progress, show
@@ -116,7 +117,7 @@ def return_(
         from redbroker.operations.mirror.status import return_group
 
         partitions = len(await return_group(engine, source, group))
-        await engine.changes.record("return group to Kafka", group=group)
+        await ThisProcess(engine.changes).changed("return group to Kafka", group=group)
         return partitions
 
     partitions = _with_both(servers, config, options, storage, work)

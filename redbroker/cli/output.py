@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
@@ -83,7 +83,7 @@ def console(*, stderr: bool = False) -> Console:
     return Plain(stderr=stderr, highlight=False, markup=False, emoji=False, width=width, soft_wrap=width is not None)
 
 
-def show(rows: Sequence[dict[str, Any]], output: Format, *, nothing: str = "nothing to show") -> None:
+def show(rows: Sequence[Mapping[str, Any]], output: Format, *, nothing: str = "nothing to show") -> None:
     """Print rows with the same columns as a table or as a JSON array."""
     if output is Format.JSON:
         print_json(list(rows))
@@ -94,7 +94,7 @@ def show(rows: Sequence[dict[str, Any]], output: Format, *, nothing: str = "noth
         print(nothing)
 
 
-def table(rows: Sequence[dict[str, Any]]) -> RenderableType:
+def table(rows: Sequence[Mapping[str, Any]]) -> RenderableType:
     """A table of at least one row; a narrow terminal wraps names, never numbers."""
     from rich import box
     from rich.table import Table

@@ -28,17 +28,15 @@ from redbroker.cli.shared import Format, FormatOption, StorageOption, pairs
 from redbroker.operations.wording import age, counted
 
 if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
     from redbroker.admin.remote.producer import PortProducer
-    from redbroker.admin.remote.topics import PortTopics
     from redbroker.cli.line_records import Lines
     from redbroker.client.producer.producer import Producer
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.engine.metadata.topics import Topics
     from redbroker.settings.config import Settings
     from redbroker.wire.records import Record
 
     AnyProducer = Producer | PortProducer
-    AnyTopics = Topics | PortTopics
 
 ESCAPES = r"\\([tnr]|0[0-7]{0,2}|x[0-9a-fA-F]{2})"
 ESCAPED_MAX = 6
@@ -103,11 +101,11 @@ def command(
         raise UsageError("standard input cannot have both the password and the records; fix: add --file FILE")
 
     async def work() -> int:
-        async with producer_for(settings, acks, codec) as (topics, producer):
+        async with producer_for(settings, acks, codec) as (cluster, producer):
             source = file.open("rb", buffering=0) if file else sys.stdin.buffer
             total = file.stat().st_size if file else None
             with source, progress(f"produce {name}", total=total, unit="bytes") as advance:
-                return await pump(source.fileno(), lines, name, topics, producer, advance)
+                return await pump(source.fileno(), lines, name, cluster, producer, advance)
 
     started = time.monotonic()
     count = run(work())
@@ -118,42 +116,43 @@ def command(
 
 
 @asynccontextmanager
-async def producer_for(settings: Settings, acks: str, codec: str) -> AsyncIterator[tuple[AnyTopics, AnyProducer]]:
+async def producer_for(settings: Settings, acks: str, codec: str) -> AsyncIterator[tuple[Cluster, AnyProducer]]:
     """The SDK's producer, or that for the Kafka port."""
     if settings.bootstrap_server is not None:
         from redbroker.admin.remote.producer import PortProducer
 
         async with port_for(settings) as port:
-            yield port.topics, PortProducer(port, acks=acks, codec=codec)
+            yield port, PortProducer(port, acks=acks, codec=codec)
         return
+    from redbroker.admin.over_redis import OverRedis
     from redbroker.client.producer.producer import Producer
 
     config = {"acks": acks, "compression": codec, "delivery_timeout_ms": DELIVERY_TIMEOUT_MS}
     async with connection_for(settings) as connection, Producer(connection, config) as producer:
-        yield connection.engine.topics, producer
+        yield OverRedis(connection.engine), producer
 
 
-async def pump(source: int, lines: Lines, name: str, topics: AnyTopics, producer: AnyProducer, advance: Any) -> int:
+async def pump(source: int, lines: Lines, name: str, cluster: Cluster, producer: AnyProducer, advance: Any) -> int:
     """Send everything from a file descriptor to the topic. Returns the number of records."""
     from redbroker.cli.line_input import READ_BYTES, portions
 
     count, line, warned = 0, 1, ""
     records: list[tuple[int | None, Record]] = []
     deliveries: list[Any] = []  # of the first of these records
-    topic = await topics.find(name)
-    record_bytes_max = topic.max_message_bytes if topic else int(topics.default("max.message.bytes"))
+    topic = await cluster.find_topic(name)
+    record_bytes_max = topic.max_message_bytes if topic else int(cluster.default_config("max.message.bytes"))
     line_bytes_max = max(READ_BYTES, record_bytes_max * (ESCAPED_MAX if lines.json else 1))
     try:
         async for portion in portions(source, line_bytes_max, advance):
             records, deliveries = list(lines.records(portion)), []
-            topic = topic or await create(name, topics)  # not before a first good line: the input can be a wrong file
+            topic = topic or await create(name, cluster)  # not before a first good line: the input can be a wrong file
             if not warned and (warned := expiry(topic, records)):
                 print(f"warning: {warned}", file=sys.stderr)
             await send(producer, topic, records, deliveries)
             count += len(records)
             line = lines.next
         lines.end()
-        topic = topic or await create(name, topics)
+        topic = topic or await create(name, cluster)
     except (UsageError, KafkaError) as error:
         with suppress(KafkaError):
             await producer.flush()
@@ -167,9 +166,9 @@ async def pump(source: int, lines: Lines, name: str, topics: AnyTopics, producer
     return count
 
 
-async def create(name: str, topics: AnyTopics) -> Topic:
+async def create(name: str, cluster: Cluster) -> Topic:
     """Create the topic. This is printed, because the name may be misspelt."""
-    topic = await topics.ensure(name)
+    topic = await cluster.ensure_topic(name)
     print(f"created {name} with {counted(topic.partitions, 'partition')}", file=sys.stderr)
     return topic
 

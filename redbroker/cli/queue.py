@@ -53,10 +53,11 @@ def list_queues(
     settings = settings_for(storage)
 
     async def work(engine: Engine) -> None:
+        from redbroker.admin.over_redis import OverRedis
         from redbroker.operations.queues import queue_names, queue_rows
 
         async def read() -> list[dict[str, Any]]:
-            return await queue_rows(engine, await queue_names(engine))
+            return await queue_rows(engine, await queue_names(OverRedis(engine)))
 
         if watching:
             await watch(read, summary, every_s, output)
@@ -117,15 +118,9 @@ def cancel(
     if not confirm(f"cancel {unique} of queue {name}", yes=yes, dry_run=dry_run):
         return
 
-    async def work(engine: Engine) -> bool:
-        from redbroker.operations.queues import cancel_job
+    from redbroker.operations.queues import cancel_job
 
-        found = await cancel_job(engine, name, unique)
-        if found:
-            await engine.changes.record("cancel job", queue=name, job=unique)
-        return found
-
-    if not with_engine(settings_for(storage), work):
+    if not with_engine(settings_for(storage), lambda engine: cancel_job(engine, name, unique)):
         raise UsageError(
             f"queue {name} has no schedule and no waiting job {unique}; `redbroker queue describe {name}` lists them"
         )

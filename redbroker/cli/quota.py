@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from redbroker.admin.security import security_of
 from redbroker.base.errors import UsageError
 from redbroker.cli.output import print_json, show
 from redbroker.cli.running import cluster_settings
@@ -72,7 +71,7 @@ def list_quotas(storage: StorageOption = None, output: FormatOption = Format.TEX
     """List all quotas."""
 
     async def work(cluster: Cluster) -> list[dict[str, Any]]:
-        quotas = await security_of(cluster).quotas()
+        quotas = await cluster.security.quotas()
         return [row(entity, values, output) for entity, values in sorted(quotas.items(), key=str)]
 
     rows = with_cluster(cluster_settings(storage), work)
@@ -98,7 +97,7 @@ def change(entity: QuotaEntity, values: Mapping[str, float], storage: str | None
     """Store new quotas of an entity. Without `values`, remove all, also those that only a later version knows."""
 
     async def work(cluster: Cluster) -> Mapping[str, float]:
-        security = security_of(cluster)
+        security = cluster.security
         stored = (await security.quotas()).get(entity, {})
         if not values and not stored:
             print("there was no quota; `redbroker quota list` shows all", file=sys.stderr)

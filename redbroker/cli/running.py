@@ -12,7 +12,7 @@ from redbroker.base.errors import UsageError
 from redbroker.cli import login
 
 if TYPE_CHECKING:
-    from redbroker.admin.remote.through_port import Port
+    from redbroker.admin.remote.through_port import ThroughPort
     from redbroker.client.connection import Connection
     from redbroker.settings.config import Settings
 
@@ -51,11 +51,11 @@ def settings_for(storage: str | None, **given: Any) -> Settings:
 
 
 @asynccontextmanager
-async def port_for(settings: Settings) -> AsyncIterator[Port]:
+async def port_for(settings: Settings) -> AsyncIterator[ThroughPort]:
     """Log in at the Kafka port."""
-    from redbroker.admin.remote.through_port import Port
+    from redbroker.admin.remote.through_port import ThroughPort
 
-    async with Port.open(settings, lambda: login.password_of(settings)) as port:
+    async with ThroughPort.open(settings, lambda: login.password_of(settings)) as port:
         yield port
 
 

@@ -20,6 +20,7 @@ from redbroker.operations.names import doubt_about
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
+    from redbroker.admin.over_redis import OverRedis
     from redbroker.engine import Engine
     from redbroker.settings.config import Settings
 
@@ -59,6 +60,12 @@ def warn(sentence: str) -> None:
         print(f"warning: {sentence}.", file=sys.stderr)
 
 
+def note(sentence: str) -> None:
+    """Print a remark, unless it is empty."""
+    if sentence:
+        print(f"note: {sentence}", file=sys.stderr)
+
+
 def with_engine(settings: Settings, work: Callable[[Engine], Awaitable[T]]) -> T:
     """Open the engine, run the work with it, and close it.
 
@@ -78,10 +85,21 @@ def with_engine(settings: Settings, work: Callable[[Engine], Awaitable[T]]) -> T
     return run(whole())
 
 
+def over_redis(settings: Settings, work: Callable[[OverRedis], Awaitable[T]]) -> T:
+    """The same for the functions of administration."""
+
+    async def whole(engine: Engine) -> T:
+        from redbroker.admin.over_redis import OverRedis
+
+        return await work(OverRedis(engine))
+
+    return with_engine(settings, whole)
+
+
 def with_cluster(settings: Settings, work: Callable[[Cluster], Awaitable[T]]) -> T:
-    """The same with the Kafka port, if the settings have one."""
+    """The same through the Kafka port, if the settings have one."""
     if settings.bootstrap_server is None:
-        return with_engine(settings, work)
+        return over_redis(settings, work)
 
     async def whole() -> T:
         async with port_for(settings) as port:

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from redbroker.admin.positions import Position, resolve
+from redbroker.admin.positions import Position
 from redbroker.admin.reports.applications import applications_of, described
-from redbroker.base.errors import KafkaError, raised
+from redbroker.base.errors import KafkaError
 from redbroker.base.logs import printable
 from redbroker.cli.completion import application_ids
 from redbroker.cli.output import print_page, print_result, show, watch
@@ -26,14 +25,17 @@ from redbroker.cli.shared import (
     YesOption,
     confirm,
     in_storage,
+    note,
+    over_redis,
     with_engine,
 )
 from redbroker.cli.streams_view import render, snapshot
 from redbroker.operations.wording import size
 
 if TYPE_CHECKING:
+    from redbroker.admin.over_redis import OverRedis
     from redbroker.engine import Engine
-    from redbroker.streams.description import Application
+    from redbroker.settings.config import Settings
 
 app = typer.Typer(no_args_is_help=True, help="Show stream applications, and delete their state.")
 
@@ -102,19 +104,13 @@ def reset(
 
     This deletes its stores, its internal topics and its offsets. Records that it has sent stay.
     """
-    position = Position.parse(to)
+    from redbroker.admin.streams import reset_application
 
-    async def after(engine: Engine, before: Application) -> Application:
-        from redbroker.streams.description import Application
-
-        topics = {topic for part in before.parts for topic in {*part.topics} - {*part.internal}} | before.starts.keys()
-        found = Application(id=name)
-        for each in sorted(topics):
-            if topic := engine.topics.get(each):
-                found.starts[each] = list((await resolve(engine, topic, position, range(topic.partitions))).values())
-        return found
-
-    _delete(name, after, f", and continue at {to}", storage, output, yes=yes, dry_run=dry_run)
+    position, settings = Position.parse(to), settings_for(storage)
+    note(position.note)
+    if confirm(f"{_deletion(settings, name)}, and continue at {to}", yes=yes, dry_run=dry_run):
+        starts = over_redis(settings, lambda cluster: reset_application(cluster, name, position))
+        print_result(output, f"deleted the state of {printable(name)}", {"reset": name, "starts": starts})
 
 
 @app.command()
@@ -126,45 +122,20 @@ def delete(
     dry_run: DryRunOption = False,
 ) -> None:
     """Delete an application that is not needed any more, with its state. Stop its processes first."""
-    _delete(name, None, "", storage, output, yes=yes, dry_run=dry_run)
+    from redbroker.admin.streams import delete_application
 
-
-def _delete(
-    name: str, after: Callable[[Engine, Application], Awaitable[Application]] | None, more: str, storage: str | None,
-    output: Format, *, yes: bool, dry_run: bool,
-) -> None:  # fmt: skip
-    """Delete the state of an application. `after` returns its new description; None removes it from the list."""
     settings = settings_for(storage)
+    if confirm(_deletion(settings, name), yes=yes, dry_run=dry_run):
+        over_redis(settings, lambda cluster: delete_application(cluster, name))
+        print_result(output, f"deleted {printable(name)}", {"deleted": name})
 
-    async def look(engine: Engine) -> int:
-        from redbroker.engine.groups.maintenance import require_empty
 
-        await require_empty(engine.groups, engine.settings, name)
-        seen = await snapshot(engine, await described(engine, name))
+def _deletion(settings: Settings, name: str) -> str:
+    """What a person confirms. Raises if the application has members."""
+
+    async def look(cluster: OverRedis) -> int:
+        await cluster.report("group.require_empty", name)
+        seen = await snapshot(cluster.engine, await described(cluster.engine, name))
         return sum(row["bytes"] for row in seen["tasks"])
 
-    sentence = f"delete the state of {name} ({size(with_engine(settings, look))}){more}"
-    if not confirm(sentence, yes=yes, dry_run=dry_run):
-        return
-
-    async def work(engine: Engine) -> dict[str, Any]:
-        from redbroker.engine.streams.stored_state import delete_state
-
-        before = await described(engine, name)
-        then = None if after is None else await after(engine, before)
-        await delete_state(engine.storage, engine.settings.key_prefix, name)
-        for topic in {each for part in before.parts for each in part.internal if engine.topics.get(each)}:
-            await engine.topics.delete(topic)
-        if await engine.groups.get(name) is not None:
-            for result in await engine.groups.delete([name]):
-                raised(result)
-        change = "delete" if then is None else "reset"
-        await engine.changes.record(f"{change} stream application", application=name)
-        if then is None:  # this comes last: a command that was interrupted can be repeated
-            await applications_of(engine).delete(name)
-            return {"deleted": name}
-        await applications_of(engine).change(name, lambda _: then.model_dump_json().encode())
-        return {"reset": name, "starts": then.starts}
-
-    done = with_engine(settings, work)
-    print_result(output, f"deleted {'' if after is None else 'the state of '}{printable(name)}", done)
+    return f"delete the state of {name} ({size(over_redis(settings, look))})"

@@ -8,19 +8,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from redbroker.admin.cluster import is_port, report
+from redbroker.admin import topics as admin
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.positions import Position
-from redbroker.admin.topics import (
-    bounds_of,
-    bucket_bytes,
-    configs_of,
-    deletion_warnings,
-    grow,
-    record_counts,
-    records_in,
-)
 from redbroker.base.logs import printable
+from redbroker.base.types import TopicPartition
 from redbroker.cli import copy
 from redbroker.cli.completion import topic_names
 from redbroker.cli.output import print_json, print_result, show
@@ -38,7 +30,6 @@ from redbroker.cli.shared import (
 )
 from redbroker.operations.wording import counted, size
 from redbroker.settings.kafka_configs.types import ConfigSource
-from redbroker.settings.kafka_configs.values import check_topic_config, without_units
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -65,15 +56,17 @@ def create(
     """Create topics."""
     from redbroker.engine.metadata.topic import check_name
 
-    configs = without_units(pairs(config, "--config"))
+    configs = pairs(config, "--config")
     for name in topics:  # before the first one is created
         check_name(name)
 
     async def work(cluster: Cluster) -> None:
         for name in topics:
-            if if_not_exists and cluster.topics.get(name):
+            topic = await admin.create_topic(
+                cluster, name, partitions, configs, if_not_exists=if_not_exists, dry_run=dry_run
+            )
+            if topic is None:
                 continue
-            topic = await cluster.topics.create(name, partitions, configs, validate_only=dry_run)
             verb = "would create" if dry_run else "created"
             count = topic.partitions or None  # the default is hidden from a user who may not see configs
             facts = {"topic": topic.name, "partitions": count, "configs": dict(topic.configs)}
@@ -98,13 +91,13 @@ def list_topics(
     """List the topics."""
 
     async def work(cluster: Cluster) -> list[dict[str, Any]]:
-        topics = sorted(cluster.topics.all().values(), key=lambda topic: topic.name)
+        topics = sorted(cluster.topics().values(), key=lambda topic: topic.name)
         rows: list[dict[str, Any]] = [{"topic": topic.name, "partitions": topic.partitions} for topic in topics]
         if sizes:
-            buckets = [await report(cluster, "topic.bucket_bytes", topic.name) for topic in topics]
+            buckets = [await cluster.report("topic.bucket_bytes", topic.name) for topic in topics]
             for row, topic, in_bucket in zip(rows, topics, buckets, strict=True):
-                bounds = await bounds_of(cluster, topic)
-                row["records"] = sum(await record_counts(cluster, topic, bounds))
+                bounds = await admin.bounds_of(cluster, topic)
+                row["records"] = sum(await admin.record_counts(cluster, topic, bounds))
                 row["bytes"], row["bucket_bytes"] = sum(bound.nbytes for bound in bounds), sum(in_bucket or ())
             if output is Format.TEXT:
                 _show_sizes(rows, tiered=any(buckets))
@@ -121,11 +114,10 @@ def describe(name: Name, storage: StorageOption = None, output: FormatOption = F
 
     async def work(cluster: Cluster) -> tuple[Topic, list[dict[str, Any]]]:
         topic = await find_topic(cluster, name)
-        bounds, in_bucket = await bounds_of(cluster, topic), await bucket_bytes(cluster, topic)
-        records = await record_counts(cluster, topic, bounds)
-        if is_port(cluster):  # the user may see the topic, but not its configs
-            await report(cluster, "topic.configs", name)
-        states = await report(cluster, "topic.partitions", name)
+        bounds, in_bucket = await admin.bounds_of(cluster, topic), await admin.bucket_bytes(cluster, topic)
+        records = await admin.record_counts(cluster, topic, bounds)
+        await cluster.report("topic.configs", name)  # raises if the user may see the topic, but not its configs
+        states = await cluster.report("topic.partitions", name)
         rows: list[dict[str, Any]] = [
             {
                 "partition": partition,
@@ -178,9 +170,9 @@ def delete(
     async def look(cluster: Cluster) -> int:
         found = [await find_topic(cluster, name) for name in topics]
         for name in topics:
-            for warning in await deletion_warnings(cluster, name):
+            for warning in await admin.deletion_warnings(cluster, name):
                 print(f"warning: {printable(warning)}", file=sys.stderr)
-        return sum([await records_in(cluster, topic) for topic in found])
+        return sum([await admin.records_in(cluster, topic) for topic in found])
 
     settings = cluster_settings(storage)
     records = with_cluster(settings, look)
@@ -190,7 +182,7 @@ def delete(
 
     async def work(cluster: Cluster) -> None:
         for name in topics:
-            await cluster.topics.delete(name)
+            await admin.delete_topic(cluster, name)
             print_result(output, f"deleted {name}", {"deleted": name})
 
     with_cluster(settings, work)
@@ -210,10 +202,9 @@ def add_partitions(
     """Increase the number of partitions. New records of a key may then go to another partition than the old ones."""
 
     async def work(cluster: Cluster) -> None:
-        await find_topic(cluster, name)
-        before, after = await grow(cluster, name, to, dry_run=dry_run)
+        before = await admin.add_partitions(cluster, name, to, dry_run=dry_run)
         verb = "would grow" if dry_run else "grew"
-        print_result(output, f"{verb} {name} from {before} to {after} partitions", {"topic": name, "partitions": to})
+        print_result(output, f"{verb} {name} from {before} to {to} partitions", {"topic": name, "partitions": to})
 
     with_cluster(cluster_settings(storage), work)
 
@@ -229,16 +220,14 @@ def config(
     dry_run: DryRunOption = False,
 ) -> None:
     """Show a topic's configs, or change them with --set and --unset."""
-    changes = without_units(pairs(put, "--set"))
+    changes = pairs(put, "--set")
     settings = cluster_settings(storage)
 
     async def work(cluster: Cluster) -> Sequence[dict[str, Any]]:
         topic = await find_topic(cluster, name)
-        for each in unset:
-            check_topic_config(each)
         if changes or unset:
-            topic = await cluster.topics.configure(name, changes, unset, validate_only=dry_run)
-        described = await configs_of(cluster, topic, readable=output is Format.TEXT)
+            topic = await admin.alter_configs(cluster, name, changes, unset, dry_run=dry_run)
+        described = await admin.configs_of(cluster, topic, readable=output is Format.TEXT)
         return [
             {"config": each.name, "value": each.value, "source": each.source.name.lower().replace("_", " ")}
             for each in described
@@ -262,14 +251,12 @@ def trim(
     dry_run: DryRunOption = False,
 ) -> None:
     """Delete the records before an offset or a time."""
-    from redbroker.admin import topics
-
     position = Position.parse(before)
     settings = cluster_settings(storage)
 
     async def look(cluster: Cluster) -> tuple[dict[int, int], int]:
         topic = await find_topic(cluster, name)
-        targets, lost = await topics.plan_trim(cluster, topic, position, partition or range(topic.partitions))
+        targets, lost = await admin.plan_trim(cluster, topic, position, partition or range(topic.partitions))
         return targets, sum(lost.values())
 
     targets, lost = with_cluster(settings, look)
@@ -277,7 +264,7 @@ def trim(
         return
 
     async def work(cluster: Cluster) -> list[dict[str, Any]]:
-        starts = await topics.trim(cluster, await find_topic(cluster, name), targets)
-        return [{"partition": index, "start": start} for index, start in starts.items()]
+        starts = await admin.trim(cluster, {TopicPartition(name, number): to for number, to in targets.items()})
+        return [{"partition": at.partition, "start": start} for at, start in starts.items()]
 
     show(with_cluster(settings, work), output)

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from redbroker.admin.cluster import is_port, report
 from redbroker.base.logs import printable
 from redbroker.cli.completion import transactional_ids
 from redbroker.cli.output import print_json, print_page, show, table
@@ -51,7 +50,7 @@ def list_transactions(
 
     async def work(cluster: Cluster) -> list[dict[str, Any]]:
         rows = [
-            row for row in await report(cluster, "transactions.rows") if not wanted or row["state"].lower() in wanted
+            row for row in await cluster.report("transactions.rows") if not wanted or row["state"].lower() in wanted
         ]
         return sorted(rows, key=lambda each: (-(each["open_s"] or 0), each["transactional_id"]))
 
@@ -66,7 +65,7 @@ def list_transactions(
 @app.command()
 def describe(name: Id, storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
     """Show a transaction, its partitions, and how many records it withholds from consumers with read_committed."""
-    seen = with_cluster(cluster_settings(storage), lambda cluster: report(cluster, "transaction.snapshot", name))
+    seen = with_cluster(cluster_settings(storage), lambda cluster: cluster.report("transaction.snapshot", name))
     print_page(output, seen, render)
 
 
@@ -83,23 +82,12 @@ def abort(
     This is rarely necessary: a transaction ends by itself after the transaction.timeout.ms of its producer.
     """
     settings = cluster_settings(storage)
-    found = with_cluster(settings, lambda cluster: report(cluster, "transaction.abortable", name))
+    found = with_cluster(settings, lambda cluster: cluster.report("transaction.abortable", name))
     number, open_for = found["number"], age(found["open_s"])
     if not confirm(f"abort the transaction of {name}, which is open for {open_for}", yes=yes, dry_run=dry_run):
         return
 
-    async def work(cluster: Cluster) -> bool:
-        if is_port(cluster):
-            return await cluster.abort(name, number)
-        from redbroker.admin.reports.transactions import finish
-
-        aborted = await cluster.transactions.abort(name, number)
-        if aborted:
-            await cluster.changes.record("abort transaction", transactional_id=name)
-        await finish(cluster, name)
-        return aborted
-
-    aborted = with_cluster(settings, work)
+    aborted = with_cluster(settings, lambda cluster: cluster.abort_transaction(name, number))
     if output is Format.JSON:
         print_json({"transactional_id": name, "aborted": aborted})
     elif aborted:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from redbroker.admin.security import security_of
 from redbroker.admin.users import PASSWORD_BYTES_MAX, check_password
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import printable
@@ -71,7 +70,7 @@ def create(
         raise UsageError(f"the user {name} exists; fix: add --replace to give it another password")
     mechanisms = [each for each in Mechanism if mechanism in (None, each.sasl_name)]
     password = read_password(password_file)
-    with_cluster(settings, lambda cluster: security_of(cluster).set_password(name, password, mechanisms))
+    with_cluster(settings, lambda cluster: cluster.security.set_password(name, password, mechanisms))
     if output is Format.JSON:
         print_json({"user": name, "mechanisms": [each.sasl_name for each in mechanisms]})
     else:
@@ -107,13 +106,13 @@ def delete(
         raise UsageError(f"there is no user {min(missing)}; `redbroker user list` shows all users")
     if not confirm(f"delete {', '.join(names)}", yes=yes, dry_run=dry_run):
         return
-    with_cluster(settings, lambda cluster: security_of(cluster).delete_users(names))
+    with_cluster(settings, lambda cluster: cluster.security.delete_users(names))
     print_result(output, f"deleted {', '.join(map(printable, names))}", [{"deleted": name} for name in names])
 
 
 async def stored_users(cluster: Cluster) -> dict[str, list[Mechanism]]:
     """Return the users with their mechanisms."""
-    return await security_of(cluster).users()
+    return await cluster.security.users()
 
 
 def read_password(file: Path | None) -> str:

@@ -9,12 +9,12 @@ Others have a `barrier`, whatever their rights are.
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from dataclasses import dataclass
 from hmac import compare_digest
 from typing import TYPE_CHECKING, Any, NoReturn
 from urllib.parse import quote, unquote
 
+from redbroker.admin.caller import Caller
 from redbroker.base.errors import KafkaError, UsageError, without_servers
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, authorizer_for
@@ -24,7 +24,7 @@ from redbroker.security.addresses import is_loopback
 from redbroker.security.rights import Right
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Mapping
 
     from starlette.requests import Request
 
@@ -50,7 +50,7 @@ NEEDS_WORKER = (
 
 
 @dataclass
-class Visitor:
+class Visitor(Caller):
     """The person who sent a request, with their rights."""
 
     session: Session
@@ -151,30 +151,8 @@ class Visitor:
         if self.barrier:
             self.deny(right, CLUSTER_NAME, "the visitor has no login of the Kafka port", self.barrier)
 
-    def log_change(self, change: str, **details: str) -> None:
-        """Write a change to the audit log, for example `log_change("delete topic", topic="orders")`.
-
-        Never pass the key or the value of a message.
-        """
+    async def write_line(self, change: str, details: dict[str, str]) -> None:
         self._record(Event.CHANGED, change=change, **details)
-
-    @contextmanager
-    def changing(self, change: str, **subject: str) -> Iterator[dict[str, str]]:
-        """Log the change that the block makes. It may add results to the fields, or clear them if nothing has changed.
-
-        After an error, there is only a line if the change may be stored, or has a result already. It has the error.
-        """
-        fields = dict(subject)
-        try:
-            yield fields
-        except BaseException as error:
-            rejected = not error.may_be_done if isinstance(error, KafkaError) else isinstance(error, UsageError)
-            if not rejected or fields != subject:
-                reason = error.message if isinstance(error, KafkaError) else type(error).__name__
-                self.log_change(change, **fields, error=reason)
-            raise
-        if fields:
-            self.log_change(change, **fields)
 
     def _record(self, event: Event, **details: str) -> None:
         self.audit.record(event, self.session, api="console", **details)

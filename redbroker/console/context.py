@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from redbroker.admin.lookups import topic_named
+from redbroker.admin.over_redis import OverRedis
 from redbroker.console.access import Right
 from redbroker.console.values import Shown
 from redbroker.engine.storage_url import storage_name
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from redbroker.operations.records.schema_values import SchemaValues
     from redbroker.wire.records import Record
 
-__all__ = ["Console", "console_of", "from_console", "topic_of", "visitor_of"]
+__all__ = ["Console", "cluster_of", "console_of", "from_console", "topic_of", "visitor_of"]
 
 SCHEMAS_S = 2.0
 """How long a page waits for the schema registry."""
@@ -62,6 +63,11 @@ class Console:
         return self.connection.engine
 
     @property
+    def cluster(self) -> OverRedis:
+        """For reading. Changes need the visitor: `cluster_of`."""
+        return OverRedis(self.engine)
+
+    @property
     def storage(self) -> str:
         """The storage URL without its password."""
         return storage_name(self.engine.settings.storage_url)
@@ -79,6 +85,11 @@ def visitor_of(request: Request) -> Visitor:
     return visitor
 
 
+def cluster_of(request: Request) -> OverRedis:
+    """Return the cluster for the visitor: changes need their rights, and the audit log names them."""
+    return OverRedis(console_of(request).engine, visitor_of(request))
+
+
 def from_console(request: Request) -> bool:
     """Return True if a page of the console has opened this one.
 
@@ -94,7 +105,7 @@ async def topic_of(request: Request, right: Right = Right.DESCRIBE_TOPIC, *, cha
 
     `change`: the console must also allow changes.
     """
-    engine, visitor, name = console_of(request).engine, visitor_of(request), request.path_params["topic"]
+    cluster, visitor, name = cluster_of(request), visitor_of(request), request.path_params["topic"]
     (visitor.require_change if change else visitor.require)(right, name)
-    await engine.topics.reload()
-    return topic_named(engine, name, visitor.sees_topic)
+    await cluster.reload_topics()
+    return topic_named(cluster, name)

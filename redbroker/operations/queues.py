@@ -17,6 +17,7 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
 from redbroker.admin.groups import snapshot
+from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports.groups import BACKLOG
 from redbroker.app.jobs.options import level_names
 from redbroker.app.jobs.timetable import times_of
@@ -43,16 +44,16 @@ NUMBERS = (*BACKLOG, "dead_letters", "workers", "oldest_s")
 
 async def queue_names(cluster: Cluster) -> list[str]:
     """The names of all queues."""
-    await cluster.topics.reload()  # an app may have just created one
-    shared = await cluster.groups.list(types=("share",))
-    return sorted(each.name for each in shared if each.name in cluster.topics.all())
+    await cluster.reload_topics()  # an app may have just created one
+    shared = await cluster.groups(types=("share",))
+    return sorted(each.name for each in shared if each.name in cluster.topics())
 
 
 async def queue_rows(engine: Engine, names: Collection[str]) -> list[dict[str, Any]]:
     """One row per queue."""
 
     async def row(name: str) -> dict[str, Any]:
-        return await _row(engine, name, await snapshot(engine, name))
+        return await _row(engine, name, await snapshot(OverRedis(engine), name))
 
     rows: list[dict[str, Any]] = []
     for some in portions(list(names), AT_ONCE):
@@ -64,11 +65,11 @@ async def queue_rows(engine: Engine, names: Collection[str]) -> list[dict[str, A
 
 async def queue_snapshot(engine: Engine, name: str) -> dict[str, Any]:
     """The state of a queue. Raises GROUP_ID_NOT_FOUND, with a similar name if there is one."""
-    names = await queue_names(engine)
+    names = await queue_names(OverRedis(engine))
     if name not in names:
         meant = did_you_mean(name, names, "; `redbroker queue list` shows all queues.")
         raise KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"there is no queue {name}{meant}")
-    seen = await snapshot(engine, name)
+    seen = await snapshot(OverRedis(engine), name)
     schedules = [
         _schedule(key, topic.name, each)
         for topic in map(engine.topics.get, sorted({row["topic"] for row in seen["partitions"]}))
@@ -92,7 +93,9 @@ async def next_delayed(engine: Engine, name: str) -> list[dict[str, Any]]:
 
 async def cancel_job(engine: Engine, name: str, unique: str) -> bool:
     """Delete a schedule of a queue, or cancel a job that does not run. Returns whether there was one."""
-    return await cancel(engine, name, _topics(engine, name), unique)
+    if found := await cancel(engine, name, _topics(engine, name), unique):
+        await OverRedis(engine).caller.changed("cancel job", queue=name, job=unique)
+    return found
 
 
 def _topics(engine: Engine, name: str) -> list[Topic]:
@@ -111,6 +114,6 @@ async def _row(engine: Engine, name: str, seen: Mapping[str, Any]) -> dict[str, 
     return {
         "queue": name,
         **{state: sum(row[state] for row in seen["partitions"]) for state in BACKLOG},
-        "dead_letters": 0 if dlq is None else (await waiting_in(engine, dlq))[0],
+        "dead_letters": 0 if dlq is None else (await waiting_in(OverRedis(engine), dlq))[0],
         "workers": len(seen["members"]), "oldest_s": seen["lag_s"], "error": None,
     }  # fmt: skip

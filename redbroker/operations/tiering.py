@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from redbroker.admin.lookups import topic_named
+from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.topics import bounds_of
 from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.engine.keys import MetaKeys
@@ -36,10 +37,10 @@ async def tier_summary(engine: Engine, names: Sequence[str], *, partitions: bool
         }
         for node_id, each in sorted(found.items())
     ]
-    topics = [topic_named(engine, name) for name in names] or engine.topics.all().values()
+    topics = [topic_named(OverRedis(engine), name) for name in names] or engine.topics.all().values()
     rows = []
     for topic in sorted((topic for topic in topics if topic.tiered), key=lambda topic: topic.name):
-        await bounds_of(engine, topic)  # opens logs that were never used
+        await bounds_of(OverRedis(engine), topic)  # opens logs that were never used
         wanted = [(topic, number) for number in range(topic.partitions)]
         states = [raised(each) for each in await tier_status(engine.storage, engine.settings, wanted)]
         if partitions:
@@ -74,7 +75,7 @@ async def check_bucket(
             ErrorCode.KAFKA_STORAGE_ERROR,
             f"{bucket.url} is empty; fix: run this command where the folder of the workers is mounted",
         )
-    topics = [topic_named(engine, name) for name in names]
+    topics = [topic_named(OverRedis(engine), name) for name in names]
     checking = Checking(
         engine.storage, engine.settings, engine.topics, bucket, engine.cluster_id,
         read=read, delete=fix, copy_again=fix, progress=progress,

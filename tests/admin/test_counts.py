@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position, resolve
 from redbroker.app.retries import PREFIX
 from redbroker.engine import Engine
@@ -71,6 +72,6 @@ async def test_the_last_records_of_a_topic(storage: Server) -> None:
     await fill(storage, "orders")
     async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
         topic = engine.topics.all()["orders"]
-        found = [(await resolve(engine, topic, Position("last", count), [0]))[0] for count in range(7)]
+        found = [(await resolve(OverRedis(engine), topic, Position("last", count), [0]))[0] for count in range(7)]
     assert found[0] == 20
     assert [20 - offset for offset in found[1:]] == [2, 6, 10, 14, 18, 20]

@@ -13,6 +13,7 @@ from typing import Any
 import orjson
 import pytest
 
+from redbroker.admin.over_redis import OverRedis
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.server import serving
 from redbroker.cli import grep
@@ -72,7 +73,7 @@ def test_reading_stops_after_a_count_or_before_a_position() -> None:
     assert command("consume", "numbers", "--until", "@1h").lines == []
     for late in ("@1ms", "@2099-12-31", "1767225600"):
         assert len(command("consume", "numbers", "--until", late).lines) == 20
-        assert (command("consume", "numbers", "-o", late).code == 0) == (late == "@1ms")
+        assert (command("consume", "numbers", "-o", late).code == 0) == late.startswith("@")
     assert "choose one of them" in failure(2, "consume", "numbers", "--until", "5", "--follow")
 
 
@@ -155,7 +156,7 @@ async def test_consume_survives_a_redis_master_that_is_away_for_a_moment(
             ]
 
         monkeypatch.setattr(engine.log, "read", rejected)
-        reader = Reader(engine, topic, {0: 0, 1: 0})
+        reader = Reader(OverRedis(engine), topic, {0: 0, 1: 0})
         assert await reader.more() == await reader.more() == []
         [(partition, record)] = await reader.more()
         assert (partition, record.value) == (1, b"v")

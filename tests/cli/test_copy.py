@@ -9,6 +9,7 @@ from typing import Any
 import orjson
 import pytest
 
+from redbroker.admin.over_redis import OverRedis
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli.copy import BatchWriter
 from redbroker.engine.log.log import Append
@@ -133,5 +134,5 @@ async def test_a_batch_without_a_reply_is_stored_once_and_in_order(
         batches = [build_batch([Record(0, 1, None, b"%d" % number)]) for number in range(12)]
         await writer.store((0, batch) for batch in batches)
         assert writer.count == 12
-        reader = Reader(engine, topic, {0: 0})
+        reader = Reader(OverRedis(engine), topic, {0: 0})
         assert [record.value for _, record in await reader.more()] == [b"%d" % number for number in range(12)]

@@ -11,6 +11,7 @@ import orjson
 import pytest
 
 from redbroker import Connection, Context, Producer, RedBroker, Retry, Sent
+from redbroker.admin.over_redis import OverRedis
 from redbroker.engine.log.log import Append, Read, ReadResult
 from redbroker.operations.dead_letters import letters as dead_letters
 from redbroker.operations.dead_letters import resending, senders
@@ -76,7 +77,7 @@ def test_an_app_handles_a_resent_dead_letter(storage: Server) -> None:
 
     async def is_dead(app: RedBroker) -> bool:
         topic = app.connection.engine.topics.all()["visits.dlq"]
-        return (await dead_letters.waiting_in(app.connection.engine, topic))[0] == 1
+        return (await dead_letters.waiting_in(OverRedis(app.connection.engine), topic))[0] == 1
 
     async def is_handled(_: RedBroker) -> bool:
         return bool(handled)
@@ -246,12 +247,12 @@ def test_ctrl_c_repeats_nothing(bury: Any, storage: Server, monkeypatch: pytest.
         async with Connection(storage.unix_url) as connection:
             engine = connection.engine
             topic = engine.topics.all()["dead"]
-            work = asyncio.create_task(resending.resend(connection, topic, resending.Selection()))
+            work = asyncio.create_task(resending.resend(senders.RedisSender(connection, topic), resending.Selection()))
             await writing.wait()
             work.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await work
-            assert await dead_letters.waiting_in(engine, topic) == (50, 100)
+            assert await dead_letters.waiting_in(OverRedis(engine), topic) == (50, 100)
 
     asyncio.run(interrupted())
     assert command("dlq", "resend", "dead", "--all", "--yes").out == "resent 50 records: 50 to orders\n"

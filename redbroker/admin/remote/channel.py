@@ -39,12 +39,12 @@ class Channel:
     async def greet(self, version: str) -> None:
         """Ask which APIs the server has. `version` is that of RedBroker."""
         fields = {"client_software_name": CLIENT_ID, "client_software_version": version}
-        response = await self._exchange(_api("api_versions"), API_VERSIONS, fields, FIRST_BYTES_MAX)
+        response = await self._exchange(table("api_versions"), API_VERSIONS, fields, FIRST_BYTES_MAX)
         self._versions = {each.api_key: each.max_version for each in response.api_keys}
 
     async def ask(self, name: str, /, **fields: Any) -> Any:
         """Return the response of the API in the module `broker/api/NAME.py`. Structs in `fields` are dicts."""
-        api = _api(name)
+        api = table(name)
         version = min(api.high, self._versions.get(api.key, -1))
         if version < api.low:
             raise KafkaError(
@@ -74,7 +74,8 @@ class Channel:
         self._writer.transport.abort()
 
 
-def _api(name: str) -> Api:
+def table(name: str) -> Api:
+    """The fields of an API, which stand beside its handler. This can import: call it before a time limit begins."""
     api: Api = import_module(f"redbroker.broker.api.{name}").API
     return api
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import codecs
 import math
 import ssl
 import time
@@ -12,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import orjson
 
 from redbroker import __version__
-from redbroker.admin.remote.channel import Channel
+from redbroker.admin.remote.channel import Channel, table
 from redbroker.admin.remote.login import log_in
 from redbroker.admin.remote.target import Address, Target
 from redbroker.base.backoff import Backoff
@@ -65,6 +66,9 @@ class PortConnection:
     async def _connect(self, address: Address) -> None:
         target = self.target
         password = self._password() if target.mechanism else ""
+        for name in ("api_versions", "sasl_handshake", "sasl_authenticate", "metadata"):
+            table(name)
+        codecs.lookup("idna")  # of host names; Python imports it for the first one
         async with timeout(self._connect_s):
             self._channel = Channel(*await asyncio.open_connection(*address, ssl=target.tls))
             await self._channel.greet(__version__)
@@ -130,6 +134,7 @@ class PortConnection:
         return False
 
     async def _ask(self, name: str, fields: dict[str, Any]) -> Any:
+        table(name)
         async with self._turn:
             if time.monotonic() > self._valid_until_s:
                 self.close()
@@ -151,7 +156,7 @@ class PortConnection:
             return response
 
     async def report(self, kind: str, name: str = "", ranges: Iterable[tuple[int, int, int]] = ()) -> Any:
-        """One of the reports in `redbroker/admin/reports/index.py`."""
+        """One of the reports in `reports/index.py`."""
         wanted = [{"partition": number, "start": start, "end": end} for number, start, end in ranges]
         return orjson.loads(checked(await self.ask("report", report=kind, name=name, ranges=wanted)).json)
 

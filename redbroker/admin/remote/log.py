@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from redbroker.admin.remote.connection import checked
@@ -25,53 +25,52 @@ NOTHING = ReadResult(-1, -1, -1, 0, [], 0)
 """The result of a partition that a response omits, because of a quota."""
 
 
-class PortLog:
-    """Like `engine.log`. The partitions of a call belong to one topic, and each of them has a result or an error."""
+class RecordRequests:
+    """The calls of `Cluster` for records."""
 
-    def __init__(self, connection: PortConnection) -> None:
-        self._connection = connection
+    connection: PortConnection
 
     async def bounds(
-        self, wanted: Sequence[tuple[Topic, int]], *, fail_fast: bool = False
+        self, topic: Topic, partitions: Iterable[int], *, fail_fast: bool = False
     ) -> list[Bounds | KafkaError]:
-        """Where the logs start and end."""
-        found = await self._connection.report("topic.bounds", wanted[0][0].name) if wanted else []
+        found = await self.connection.report("topic.bounds", topic.name)
         missing: Any = {"error_code": ErrorCode.UNKNOWN_TOPIC_ID, "error_message": "The topic was created again."}
         return [
             KafkaError(ErrorCode(each["error_code"]), each["error_message"])
             if "error_code" in each
             else Bounds(*(each[name] for name in Bounds._fields))
-            for each in (found[number] if number < len(found) else missing for _, number in wanted)
+            for each in (found[number] if number < len(found) else missing for number in partitions)
         ]
 
-    async def find_time(self, wanted: Sequence[tuple[Topic, int, int]]) -> list[tuple[int, int] | KafkaError | None]:
-        """The offset and time of the first record at or after a time. None if there is none."""
+    async def find_time(
+        self, topic: Topic, partitions: Iterable[int], time_ms: int
+    ) -> Sequence[tuple[int, ...] | KafkaError | None]:
+        wanted = [{"partition_index": number, "timestamp": max(0, time_ms)} for number in partitions]
         if not wanted:
             return []
-        name = wanted[0][0].name
-        partitions = [{"partition_index": number, "timestamp": max(0, time_ms)} for _, number, time_ms in wanted]
-        topics = [{"name": name, "partitions": partitions}]
-        [found] = (await self._connection.ask("list_offsets", replica_id=-1, topics=topics)).topics
+        topics = [{"name": topic.name, "partitions": wanted}]
+        [found] = (await self.connection.ask("list_offsets", replica_id=-1, topics=topics)).topics
         return [
-            await self._connection.error(each, Right.DESCRIBE_TOPIC, name)
+            await self.connection.error(each, Right.DESCRIBE_TOPIC, topic.name)
             or ((each.offset, each.timestamp) if each.offset >= 0 else None)
             for each in found.partitions
         ]
 
-    async def trim(self, wanted: Sequence[tuple[Topic, int, int]]) -> list[int | KafkaError]:
-        """Delete the records before offsets. Returns the new log start offsets."""
-        name = wanted[0][0].name
-        partitions = [{"partition_index": number, "offset": offset} for _, number, offset in wanted]
+    async def count(self, topic: Topic, ranges: Sequence[tuple[int, int, int]]) -> list[int]:
+        return list(await self.connection.report("topic.counts", topic.name, ranges))
+
+    async def delete_records(self, topic: Topic, before: Mapping[int, int]) -> list[int | KafkaError]:
+        name = topic.name
+        partitions = [{"partition_index": number, "offset": offset} for number, offset in before.items()]
         topics = [{"name": name, "partitions": partitions}]
-        [found] = (await self._connection.ask("delete_records", topics=topics, timeout_ms=10_000)).topics
+        [found] = (await self.connection.ask("delete_records", topics=topics, timeout_ms=10_000)).topics
         results = {each.partition_index: each for each in found.partitions}
         return [
-            await self._connection.error(results[number], Right.DELETE_TOPIC, name) or results[number].low_watermark
-            for _, number, _ in wanted
+            await self.connection.error(results[number], Right.DELETE_TOPIC, name) or results[number].low_watermark
+            for number in before
         ]
 
     async def read(self, reads: Sequence[Read], *, max_bytes: int) -> list[ReadResult | KafkaError]:
-        """The batches from the offsets on."""
         found = await self._fetch(reads, max_bytes, ARRIVING_MS)
         results: list[ReadResult | KafkaError] = []
         for read in reads:
@@ -86,11 +85,10 @@ class PortLog:
                 f"{read.topic.name}:{read.partition}: the worker cannot read offset {read.offset} from the bucket or"
                 " from Redis. Its log has the reason.",
             )
-        return await self._connection.error(result, Right.READ_TOPIC, read.topic.name)
+        return await self.connection.error(result, Right.READ_TOPIC, read.topic.name)
 
-    async def wait(self, reads: Sequence[tuple[Read, ReadResult]], missing_bytes: int, timeout_s: float) -> None:
-        """Wait until there are new records, or for some seconds."""
-        await self._fetch([read for read, _ in reads], missing_bytes, int(1_000 * min(timeout_s, WAIT_S)))
+    async def wait(self, reads: Sequence[tuple[Read, ReadResult]], timeout_s: float) -> None:
+        await self._fetch([read for read, _ in reads], 1, int(1_000 * min(timeout_s, WAIT_S)))
 
     async def _fetch(self, reads: Sequence[Read], max_bytes: int, wait_ms: int) -> dict[int, Any]:
         topic = reads[0].topic
@@ -98,7 +96,7 @@ class PortLog:
             {"partition": each.partition, "fetch_offset": each.offset, "partition_max_bytes": each.max_bytes}
             for each in reads
         ]
-        response = await self._connection.ask(
+        response = await self.connection.ask(
             "fetch", max_wait_ms=wait_ms, min_bytes=1, max_bytes=max_bytes,
             isolation_level=READ_COMMITTED if reads[0].committed else 0,
             topics=[{"topic": topic.name, "topic_id": topic.id, "partitions": partitions}],

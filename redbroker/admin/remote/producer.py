@@ -24,7 +24,7 @@ from redbroker.wire.records import HEADER_BYTES, Record, build_batch
 from redbroker.wire.validation import too_large
 
 if TYPE_CHECKING:
-    from redbroker.admin.remote.through_port import Port
+    from redbroker.admin.remote.through_port import ThroughPort
 
 log = logging.getLogger(logger_name(__name__))
 
@@ -46,7 +46,7 @@ class PortProducer:
     If a topic rejects a record, the later ones of its partition fail, too. With `skips`, they are stored.
     """
 
-    def __init__(self, port: Port, *, acks: str = "all", codec: str = "auto", skips: bool = False) -> None:
+    def __init__(self, port: ThroughPort, *, acks: str = "all", codec: str = "auto", skips: bool = False) -> None:
         self._port, self._acks, self._codec, self._skips = port, -1 if acks == "all" else 1, codec, skips
         self._waiting = defaultdict[tuple[str, int], list[Waiting]](list)
         self._compression = defaultdict[tuple[str, int], AutoCompression](AutoCompression)
@@ -72,9 +72,9 @@ class PortProducer:
         self, topic: str, value: bytes | None, *, key: bytes | None, headers: Sequence[tuple[str, bytes | None]],
         partition: int | None = None, timestamp_ms: int | None = None,
     ) -> asyncio.Future[None]:  # fmt: skip
-        """Add a record for a topic that `port.topics` has found. The future ends when it is stored."""
+        """Add a record for a topic that `port.find_topic` has found. The future ends when it is stored."""
         time_ms = time.time_ns() // 1_000_000 if timestamp_ms is None else timestamp_ms
-        record, known = Record(0, time_ms, key, value, headers), self._port.topics.all()[topic]
+        record, known = Record(0, time_ms, key, value, headers), self._port.topics()[topic]
         count, limit = known.partitions, known.max_message_bytes
         if 2 * _size(record) + HEADER_BYTES > limit and (nbytes := len(build_batch([record]))) > limit:
             raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, too_large("A record", nbytes, limit, topic))
@@ -156,7 +156,7 @@ class PortProducer:
                 delivery.exception()  # a caller stops at the first one; asyncio would log the others
 
     async def _append(self, place: tuple[str, int], records: list[Record]) -> None:
-        connection, topic = self._port.connection, self._port.topics.all()[place[0]]
+        connection, topic = self._port.connection, self._port.topics()[place[0]]
         if self._producer is None:
             response = await connection.ask("init_producer_id", transactional_id=None)
             if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:  # it may write to no topic

@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
+from redbroker.admin.cluster import ClusterSecurity
 from redbroker.admin.remote.connection import checked, is_lost
 from redbroker.base.errors import KafkaError
 from redbroker.security.acls import AclBinding, AclFilter, Operation, PatternType, Permission, ResourceType
@@ -17,19 +18,17 @@ if TYPE_CHECKING:
     from redbroker.admin.remote.connection import PortConnection
 
 
-class PortSecurity:
-    """Like `StoredSecurity`."""
+class PortSecurity(ClusterSecurity):
+    """Those that the user may see."""
 
     def __init__(self, connection: PortConnection) -> None:
         self._connection = connection
 
     async def users(self) -> dict[str, list[Mechanism]]:
-        """The users with their mechanisms."""
         found = checked(await self._connection.ask("describe_user_scram_credentials")).results
         return {each.user: [Mechanism(info.mechanism) for info in each.credential_infos] for each in found}
 
     async def set_password(self, name: str, password: str, mechanisms: Collection[Mechanism]) -> None:
-        """Give a user this password for these mechanisms, and none for the others."""
         await self._change(name, (await self.users()).get(name, []), dict.fromkeys(mechanisms, password))
 
     async def delete_users(self, names: Collection[str]) -> None:
@@ -60,7 +59,6 @@ class PortSecurity:
                 raise
 
     async def acls(self) -> list[AclBinding]:
-        """All ACLs."""
         return [
             AclBinding(
                 ResourceType(each.resource_type), PatternType(each.pattern_type), each.resource_name, acl.principal,
@@ -71,20 +69,17 @@ class PortSecurity:
         ]  # fmt: skip
 
     async def add_acls(self, acls: Collection[AclBinding]) -> None:
-        """Add ACLs."""
         names = ("resource_type", "resource_pattern_type", "resource_name", "principal", "host", "operation")
         creations = [dict(zip((*names, "permission_type"), each, strict=True)) for each in acls]
         for result in (await self._connection.ask("create_acls", creations=creations)).results:
             checked(result)
 
     async def remove_acls(self, acls: Collection[AclBinding]) -> None:
-        """Remove exactly these ACLs."""
         filters = [_filter(AclFilter(*each)) for each in acls]
         for result in (await self._connection.ask("delete_acls", filters=filters)).filter_results:
             checked(result)
 
     async def quotas(self) -> Quotas:
-        """All quotas."""
         return {
             entity_of({part.entity_type: part.entity_name for part in each.entity}): {
                 value.key: value.value for value in each.values
@@ -93,7 +88,6 @@ class PortSecurity:
         }
 
     async def change_quotas(self, entity: QuotaEntity, values: Mapping[str, float | None]) -> None:
-        """Set quotas of an entity. None removes one."""
         entry = {
             "entity": [{"entity_type": kind, "entity_name": name} for kind, name in names_of(entity).items()],
             "ops": [{"key": key, "value": float(value or 0), "remove": value is None} for key, value in values.items()],

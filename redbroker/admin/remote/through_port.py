@@ -1,47 +1,91 @@
-"""A cluster as a command sees it through the Kafka port."""
+"""A cluster for a process with a Kafka login. The worker checks the rights, and writes the audit log."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from redbroker.admin.caller import Caller
+from redbroker.admin.cluster import Cluster
 from redbroker.admin.remote.connection import PortConnection, checked
-from redbroker.admin.remote.groups import PortGroups
-from redbroker.admin.remote.log import PortLog
+from redbroker.admin.remote.log import RecordRequests
+from redbroker.admin.remote.security import PortSecurity
 from redbroker.admin.remote.target import Target
-from redbroker.admin.remote.topics import PortTopics
+from redbroker.admin.remote.topics import TopicRequests
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.groups.group_list import ListedGroup
+from redbroker.security.rights import Right
 
 if TYPE_CHECKING:
+    from redbroker.base.types import TopicPartition
     from redbroker.settings.config import Settings
 
 
-class Port:
-    """`topics`, `log` and `groups` work like those of the engine, with the rights of the user."""
+class ThroughPort(TopicRequests, RecordRequests, Cluster):
+    """It has only what the user may see."""
 
     def __init__(self, settings: Settings, connection: PortConnection) -> None:
-        self.settings, self.connection = settings, connection
-        self.bootstrap_server = settings.bootstrap_server
-        self.topics = PortTopics(connection)
-        self.log = PortLog(connection)
-        self.groups = PortGroups(connection, self.topics)
+        super().__init__(connection)
+        self.settings, self.caller = settings, Caller()
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, settings: Settings, password: Callable[[], str]) -> AsyncIterator[Port]:
+    async def open(cls, settings: Settings, password: Callable[[], str]) -> AsyncIterator[ThroughPort]:
         """Connect, log in, and read the topics."""
         connection = PortConnection(Target.of(settings), password, settings.storage_timeout_ms / 1_000)
         try:
             await connection.open()
             port = cls(settings, connection)
-            await port.topics.reload()
+            await port.reload_topics()
             yield port
         finally:
             connection.close()
 
-    async def abort(self, transactional_id: str, number: int) -> bool:
-        """Abort the transaction with this number. False if it is no longer open."""
-        response = await self.connection.ask_once(
-            "abort_transaction", transactional_id=transactional_id, transaction=number
-        )
-        return bool(checked(response).aborted)
+    @property
+    def security(self) -> PortSecurity:
+        return PortSecurity(self.connection)
+
+    async def report(self, kind: str, name: str = "") -> Any:
+        return await self.connection.report(kind, name)
+
+    async def applications(self) -> Collection[str]:
+        return ()
+
+    async def groups(self, types: Collection[str] = ()) -> list[ListedGroup]:
+        found = checked(await self.connection.ask("list_groups", types_filter=[*types])).groups
+        return [ListedGroup(each.group_id, each.group_type, each.protocol_type, each.group_state) for each in found]
+
+    async def delete_groups(self, names: Sequence[str]) -> list[KafkaError | None]:
+        response = await self.connection.ask_once("delete_groups", groups_names=[*dict.fromkeys(names)])
+        results = {each.group_id: each for each in response.results}
+        return [await self.connection.error(results[name], Right.DELETE_GROUP, name) for name in names]
+
+    async def move_offsets(
+        self, name: str, offsets: Mapping[TopicPartition, int], planned: Mapping[TopicPartition, int | None], *,
+        share: bool,
+    ) -> None:  # fmt: skip
+        """If the user may not read one of the topics, none is moved."""
+        topics = {at.topic: self._topics[at.topic] for at in offsets}
+        for each in topics:
+            await self.require_readable(each)
+        field = "start_offset" if share else "committed_offset"
+        wanted: list[dict[str, Any]] = [
+            {"topic_name": each.name} if share else {"name": each.name, "topic_id": each.id} for each in topics.values()
+        ]
+        for each, entry in zip(topics, wanted, strict=True):
+            entry["partitions"] = [
+                {"partition_index": at.partition, field: offset} for at, offset in offsets.items() if at.topic == each
+            ]
+        api = "alter_share_group_offsets" if share else "offset_commit"
+        response = await self.connection.ask_once(api, group_id=name, topics=wanted)
+        for found in checked(response).responses if share else response.topics:
+            for result in found.partitions:
+                if result.error_code == ErrorCode.UNKNOWN_MEMBER_ID:
+                    raise KafkaError(ErrorCode.NON_EMPTY_GROUP, f"Group {name} has a new member. Fix: stop it first.")
+                if error := await self.connection.error(result, Right.READ_GROUP, name):
+                    raise error
+
+    async def abort_transaction(self, transactional_id: str, number: int) -> bool:
+        fields = {"transactional_id": transactional_id, "transaction": number}
+        return bool(checked(await self.connection.ask_once("abort_transaction", **fields)).aborted)

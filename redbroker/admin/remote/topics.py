@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -13,10 +13,11 @@ from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import Topic, check_name
 from redbroker.security.rights import Right
-from redbroker.settings.kafka_configs.values import parse_configs, topic_defaults
+from redbroker.settings.kafka_configs.values import as_text, parse_configs, topic_defaults
 
 if TYPE_CHECKING:
     from redbroker.admin.remote.connection import PortConnection
+    from redbroker.settings.kafka_configs.values import ConfigValue
 
 log = logging.getLogger(logger_name(__name__))
 
@@ -26,64 +27,54 @@ UNKNOWN_CONFIGS = topic_defaults({}, {}) | {"retention.ms": "-1", "max.message.b
 TOPIC, SET, DELETE = 2, 0, 1  # in IncrementalAlterConfigs
 
 
-class PortTopics:
-    """Like `engine.topics`. Only `find` returns topics with their configs, if the user may see them."""
+class TopicRequests:
+    """The calls of `Cluster` for topics."""
 
     def __init__(self, connection: PortConnection) -> None:
-        self._connection = connection
+        self.connection = connection
         self._topics: dict[str, Topic] = {}
         self._operations: dict[str, int] = {}  # what the user may do, as bits
         self._found: set[str] = set()
 
-    def all(self) -> Mapping[str, Topic]:
-        """The topics by name."""
+    def topics(self) -> Mapping[str, Topic]:
         return self._topics
 
-    def get(self, name: str) -> Topic | None:
-        """The topic, if it exists and is visible."""
-        return self._topics.get(name)
+    def default_config(self, name: str) -> str:
+        return UNKNOWN_CONFIGS[name]
 
-    def default(self, config: str) -> str:
-        """The value of a config that limits nothing."""
-        return UNKNOWN_CONFIGS[config]
-
-    def allows(self, right: Right, name: str) -> bool:
+    def _allows(self, right: Right, name: str) -> bool:
         """Whether the user had a right on a topic when it was read."""
         return bool(self._operations.get(name, 0) >> right.operation & 1)
 
     def is_readable(self, name: str) -> bool:
-        """Whether the user may read the records of a topic."""
-        return self.allows(Right.READ_TOPIC, name)
+        return self._allows(Right.READ_TOPIC, name)
 
     async def require_readable(self, name: str) -> None:
-        """Raise if the user may not read a topic. Otherwise, an empty one would hide this."""
         if not self.is_readable(name):
-            raise await self._connection.refusal(Right.READ_TOPIC, name)
+            raise await self.connection.refusal(Right.READ_TOPIC, name)
 
-    async def reload(self) -> None:
-        """Read all topics."""
+    async def reload_topics(self) -> None:
         self._topics, self._found = {}, set()
         for each in await self._metadata(None):
             self._put(checked(each))
 
-    async def find(self, name: str) -> Topic | None:
-        """The topic. Raises TOPIC_AUTHORIZATION_FAILED if the user may not know whether it exists."""
+    async def find_topic(self, name: str) -> Topic | None:
         if name not in self._topics:
             [result] = await self._metadata([{"name": name}])
             if result.error_code in (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_TOPIC_EXCEPTION):
                 return None
-            if error := await self._connection.error(result, Right.DESCRIBE_TOPIC, name):
+            if error := await self.connection.error(result, Right.DESCRIBE_TOPIC, name):
                 raise error
             self._put(result)
-        if name not in self._found and self.allows(Right.DESCRIBE_CONFIGS_TOPIC, name):
-            found = await self._connection.report("topic.configs", name)
+        if name not in self._found and self._allows(Right.DESCRIBE_CONFIGS_TOPIC, name):
+            found = await self.connection.report("topic.configs", name)
             defaults = topic_defaults(found["dynamic"], found["static"])
             self._topics[name] = replace(self._topics[name], configs=found["own"], defaults=defaults)
             self._found.add(name)
         return self._topics[name]
 
     async def _metadata(self, topics: list[dict[str, str]] | None) -> list[Any]:
-        response = await self._connection.ask(
+        response = await self.connection.ask(
             "metadata", topics=topics, allow_auto_topic_creation=False, include_topic_authorized_operations=True
         )
         return list(checked(response).topics)
@@ -94,10 +85,9 @@ class PortTopics:
         )
         self._operations[result.name] = result.topic_authorized_operations
 
-    async def create(
-        self, name: str, partitions: int | None, configs: Mapping[str, str], *, validate_only: bool = False
+    async def create_topic(
+        self, name: str, partitions: int | None, configs: Mapping[str, ConfigValue], *, validate_only: bool = False
     ) -> Topic:
-        """Create a topic."""
         parsed = parse_configs(configs)
         topic = {
             "name": name, "num_partitions": min(partitions or -1, 2**31 - 1), "replication_factor": -1,
@@ -113,7 +103,7 @@ class PortTopics:
     async def _change(self, api: str, results: str, /, **fields: Any) -> Any:
         """Return the one result of a request. Above the quota for topic changes, pause and repeat it."""
         for _ in range(THROTTLED_MAX):
-            response = await self._connection.ask_once(api, **fields)
+            response = await self.connection.ask_once(api, **fields)
             [result] = getattr(response, results)
             if result.error_code != ErrorCode.THROTTLING_QUOTA_EXCEEDED:
                 break
@@ -124,47 +114,46 @@ class PortTopics:
         return checked(result)
 
     async def _visible(self, name: str) -> Topic | None:
-        await self.reload()
-        return self.get(name)
+        await self.reload_topics()
+        return self._topics.get(name)
 
-    async def ensure(self, name: str) -> Topic:
-        """The topic. If there is none, create it."""
+    async def ensure_topic(self, name: str) -> Topic:
         check_name(name)
         try:
-            await self.create(name, None, {})
+            await self.create_topic(name, None, {})
         except KafkaError as error:
             if error.code is not ErrorCode.TOPIC_ALREADY_EXISTS:
                 raise
         return await self._existing(name)
 
     async def _existing(self, name: str) -> Topic:
-        if (topic := await self.find(name)) is None:
+        if (topic := await self.find_topic(name)) is None:
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {name}")
         return topic
 
-    async def delete(self, name: str) -> None:
-        """Delete a topic with its records."""
+    async def delete_topic(self, name: str) -> None:
         await self._change("delete_topics", "responses", topics=[{"name": name}])
 
-    async def grow(self, name: str, to: int, *, validate_only: bool = False) -> Topic:
-        """Add partitions."""
+    async def add_partitions(self, name: str, to: int, *, validate_only: bool = False) -> Topic:
         topic, wanted = await self._existing(name), {"name": name, "count": min(to, 2**31 - 1), "assignments": None}
         await self._change("create_partitions", "results", topics=[wanted], validate_only=validate_only)
         return replace(topic, partitions=to)
 
-    async def configure(
-        self, name: str, set: Mapping[str, str], unset: Iterable[str] = (), *, validate_only: bool = False
+    async def alter_configs(
+        self, name: str, put: Mapping[str, ConfigValue], unset: Collection[str], *, validate_only: bool = False
     ) -> Topic:
-        """Remove the configs in `unset`, then add those in `set`."""
-        topic, changes = await self._existing(name), dict.fromkeys(unset) | dict(set)
+        topic, changes = (
+            await self._existing(name),
+            dict.fromkeys(unset) | {key: as_text(value) for key, value in put.items()},
+        )
         configs = [
             {"name": key, "config_operation": DELETE if value is None else SET, "value": value}
             for key, value in changes.items()
         ]
         resources = [{"resource_type": TOPIC, "resource_name": name, "configs": configs}]
-        response = await self._connection.ask(
+        response = await self.connection.ask(
             "incremental_alter_configs", resources=resources, validate_only=validate_only
         )
         checked(response.responses[0])
         kept = {key: value for key, value in topic.configs.items() if key not in changes}
-        return replace(topic, configs=parse_configs(kept | dict(set)))
+        return replace(topic, configs=parse_configs(kept | dict(put)))

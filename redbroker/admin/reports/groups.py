@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from redbroker.base.types import TopicPartition
     from redbroker.engine import Engine
     from redbroker.engine.groups.lag import GroupLag, Lag
+    from redbroker.engine.groups.offsets import Committed
     from redbroker.machines.group import Group
 
 Snapshot = dict[str, Any]
@@ -52,15 +53,22 @@ async def offsets(engine: Engine, asked: Question) -> dict[str, Any] | None:
     group = await engine.groups.get(asked.name)
     if group is None:
         return None
-    if isinstance(group, ShareGroup):
-        [found] = await engine.lags.read([asked.name])
-        committed = {at: raised(each).committed for at, each in raised(found).partitions.items()}
-        begun = {at: each.offset for at, each in committed.items() if each.offset >= 0}
-    else:
-        begun = {at: each.offset for at, each in (await engine.offsets.fetch(asked.name)).items()}
-    visible = [[*at, offset] for at, offset in begun.items() if asked.sees_topic(at.topic)]
+    begun = await committed(engine, asked.name, group)
+    visible = [[*at, each.offset] for at, each in begun.items() if asked.sees_topic(at.topic)]
     internal = sorted(filter(asked.sees_topic, group.topology.internal)) if isinstance(group, StreamsGroup) else []
     return {"share": isinstance(group, ShareGroup), "offsets": visible, "internal": internal}
+
+
+async def committed(engine: Engine, name: str, group: Group | None) -> Mapping[TopicPartition, Committed]:
+    """Where a group continues in each partition that it has begun."""
+    if not isinstance(group, ShareGroup):
+        return await engine.offsets.fetch(name)
+    [found] = await engine.lags.read([name])
+    return {
+        at: lag.committed
+        for at, each in raised(found).partitions.items()
+        if (lag := raised(each)).committed.offset >= 0
+    }
 
 
 async def empty(engine: Engine, asked: Question) -> None:

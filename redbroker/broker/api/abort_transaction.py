@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbroker.admin.reports.transactions import finish
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.security.rights import Right
@@ -36,10 +35,4 @@ API = api(
 
 @API
 async def abort_transaction(request: Any, ctx: RequestContext) -> Any:
-    name = request.transactional_id
-    with ctx.trying("abort transaction", transactional_id=name):
-        aborted = await ctx.engine.transactions.abort(name, request.transaction)
-    if aborted:
-        ctx.changed("abort transaction", transactional_id=name)
-    await finish(ctx.engine, name)
-    return API.Response(aborted=aborted)
+    return API.Response(aborted=await ctx.cluster.abort_transaction(request.transactional_id, request.transaction))

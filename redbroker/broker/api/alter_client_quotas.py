@@ -63,7 +63,7 @@ async def alter_client_quotas(request: Any, ctx: RequestContext) -> Any:
         except KafkaError as error:
             results[key] = rejected(names, error)
     if changes and not request.validate_only:
-        await ctx.change_security(quotas=pack_quotas(changes))
+        await ctx.cluster.security.change(quotas=pack_quotas(changes))
     return Response(entries=list(results.values()))
 
 

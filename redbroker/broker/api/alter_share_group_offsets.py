@@ -9,17 +9,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.groups import require_group_type
 from redbroker.broker.requests.topic_lookup import find_topics, with_partition
-from redbroker.engine.audit.changes import places
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.rights import Right
@@ -80,21 +77,11 @@ async def alter_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
             else:
                 offsets[known, each.partition_index] = each.start_offset
                 results.setdefault((known, each.partition_index), []).append(result)
-    errors: Sequence[KafkaError | None] = ()
-    if offsets:
-        with ctx.trying("move offsets", group=request.group_id):
-            errors = await ctx.engine.share_offsets.move(request.group_id, offsets)
-    moved = {}
+    errors = await ctx.cluster.move_share_offsets(request.group_id, offsets) if offsets else []
     for partition, error in zip(offsets, errors, strict=True):
         if error:
             for result in results[partition]:
                 fail(result, error)
-            place = f"{partition[0].name}:{partition[1]}={offsets[partition]}"
-            ctx.changed("move offsets", group=request.group_id, offsets=place, failure=error)
-        else:
-            moved[TopicPartition(partition[0].name, partition[1])] = offsets[partition]
-    if moved:
-        ctx.changed("move offsets", group=request.group_id, offsets=places(moved))
     return response
 
 

@@ -67,7 +67,9 @@ async def alter_user_scram_credentials(request: Any, ctx: RequestContext) -> Any
         except KafkaError as error:
             errors[entry.name] = error
     if changes:
-        await ctx.change_security(users={field: value for each in changes.values() for field, value in each.items()})
+        await ctx.cluster.security.change(
+            users={field: value for each in changes.values() for field, value in each.items()}
+        )
     return Response(results=[Result(user=name) for name in changes] + [rejected(*each) for each in errors.items()])
 
 

@@ -47,7 +47,7 @@ async def create_acls(request: Any, ctx: RequestContext) -> Any:
     await current_rules(ctx)
     acls = [parsed(each) for each in request.creations]
     created = {each for each in acls if isinstance(each, AclBinding)}
-    await ctx.change_security(acls={acl.pack(): "" for acl in sorted(created)})
+    await ctx.cluster.security.change(acls={acl.pack(): "" for acl in sorted(created)})
     return Response(results=[Result() if isinstance(each, AclBinding) else rejected(each) for each in acls])
 
 

@@ -97,8 +97,4 @@ async def add_partitions(wanted: Any, validate_only: bool, ctx: RequestContext) 
             )
         check_assignments([assignment.broker_ids for assignment in wanted.assignments], ctx.engine.workers)
     ctx.broker.quotas.change_partitions(added, ctx, rejects=ctx.version >= QUOTA_ERROR_SINCE)
-    if validate_only:
-        await ctx.engine.topics.grow(topic.name, wanted.count, validate_only=True)
-        return
-    with ctx.changing("add partitions", topic=topic.name, partitions=str(wanted.count)):
-        await ctx.engine.topics.grow(topic.name, wanted.count)
+    await ctx.cluster.add_partitions(topic.name, wanted.count, validate_only=validate_only)

@@ -101,8 +101,7 @@ async def create_topic(wanted: Any, validate_only: bool, ctx: RequestContext, *,
     """Create a topic, or raise KafkaError. `rejects`: an exceeded quota is an error, and not only a delay."""
     if not ctx.allows(Right.CREATE_CLUSTER, quiet=True):
         ctx.require(Right.CREATE_TOPIC, wanted.name)
-    topics = ctx.engine.topics
-    if topics.get(wanted.name):
+    if ctx.engine.topics.get(wanted.name):
         raise KafkaError(ErrorCode.TOPIC_ALREADY_EXISTS, f"Topic '{wanted.name}' already exists.")
     configs = {entry.name: entry.value for entry in wanted.configs}
     if unset := [name for name, value in configs.items() if value is None]:
@@ -110,10 +109,7 @@ async def create_topic(wanted: Any, validate_only: bool, ctx: RequestContext, *,
     partitions = assigned_partitions(wanted, ctx) if wanted.assignments else requested_partitions(wanted, ctx)
     count = partitions or ctx.engine.settings.num_partitions
     ctx.broker.quotas.change_partitions(count, ctx, rejects=rejects)
-    if validate_only:
-        return await topics.create(wanted.name, partitions, configs, validate_only=True)
-    with ctx.changing("create topic", topic=wanted.name, partitions=str(count)):
-        return await topics.create(wanted.name, partitions, configs)
+    return await ctx.cluster.create_topic(wanted.name, partitions, configs, validate_only=validate_only)
 
 
 def assigned_partitions(wanted: Any, ctx: RequestContext) -> int:

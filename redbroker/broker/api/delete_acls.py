@@ -77,7 +77,7 @@ async def delete_acls(request: Any, ctx: RequestContext) -> Any:
         removed.update(found)
         results.append(Result(error_message=None, matching_acls=[removed_acl(acl) for acl in sorted(found)]))
         await anyio.lowlevel.checkpoint()  # many filters and many ACLs would block the loop
-    await ctx.change_security(acls={acl.pack(): None for acl in sorted(removed)})
+    await ctx.cluster.security.change(acls={acl.pack(): None for acl in sorted(removed)})
     return Response(filter_results=results)
 
 

@@ -42,9 +42,7 @@ async def delete_groups(request: Any, ctx: RequestContext) -> Any:
     names = list(dict.fromkeys(request.groups_names))
     errors: dict[str, KafkaError | None] = {**(await rejected_groups(ctx, Right.DELETE_GROUP, names))}
     accepted = [name for name in names if name not in errors]
-    errors |= zip(accepted, await ctx.engine.groups.delete(accepted), strict=True)
-    for name in accepted:
-        ctx.changed("delete group", group=name, failure=errors[name])
+    errors |= zip(accepted, await ctx.cluster.delete_groups(accepted), strict=True)
     return Response(results=[result(name, errors[name]) for name in names])
 
 

@@ -12,12 +12,10 @@ from __future__ import annotations
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import TopicPartition, portions
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import CHUNK, refresh_topics, repeated
+from redbroker.broker.requests.admin import refresh_topics, repeated
 from redbroker.broker.requests.topic_lookup import known_topic, with_partition
-from redbroker.engine.audit.changes import places
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.rights import Right
 
@@ -76,26 +74,11 @@ async def delete_records(request: Any, ctx: RequestContext) -> Any:
             else:
                 deletions.append((topic, each.partition_index, each.offset))
                 results.append(result)
-    unsure: dict[tuple[str, str], KafkaError] = {}  # one for each topic and error
-    for chunk, chunk_results in zip(portions(deletions, CHUNK), portions(results, CHUNK), strict=True):
-        for (topic, *_), result, log_start_offset in zip(
-            chunk, chunk_results, await ctx.engine.log.trim(chunk), strict=True
-        ):
-            if isinstance(log_start_offset, KafkaError):
-                fail(result, log_start_offset.code)
-                unsure[topic.name, log_start_offset.message] = log_start_offset
-            else:
-                result.low_watermark = log_start_offset
-    for topic_result in response.topics:
-        starts = {
-            TopicPartition(topic_result.name, each.partition_index): each.low_watermark
-            for each in topic_result.partitions
-            if not each.error_code
-        }
-        if starts:
-            ctx.changed("delete messages", topic=topic_result.name, before=places(starts))
-    for (name, _), error in unsure.items():
-        ctx.changed("delete messages", topic=name, failure=error)
+    for result, log_start_offset in zip(results, await ctx.cluster.trim(deletions), strict=True):
+        if isinstance(log_start_offset, KafkaError):
+            fail(result, log_start_offset.code)
+        else:
+            result.low_watermark = log_start_offset
     return response
 
 

@@ -56,10 +56,10 @@ async def delete_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
     names = list(dict.fromkeys(each.topic_name for each in request.topics))
     topics = await find_topics(ctx, Right.READ_TOPIC, names)
     known = [topic for topic in topics if not isinstance(topic, ErrorCode)]
-    with ctx.trying("delete offsets", group=request.group_id, topics=" ".join(topic.name for topic in known)):
+    async with ctx.trying("delete offsets", group=request.group_id, topics=" ".join(topic.name for topic in known)):
         read = await ctx.engine.share_offsets.forget(request.group_id, known) if known else ()
     if read:
-        ctx.changed("delete offsets", group=request.group_id, topics=" ".join(topic.name for topic in read))
+        await ctx.changed("delete offsets", group=request.group_id, topics=" ".join(topic.name for topic in read))
     return Response(responses=[result(name, topic, read) for name, topic in zip(names, topics, strict=True)])
 
 

@@ -91,8 +91,7 @@ async def delete_topic(wanted: Any, duplicates: set[Hashable], ctx: RequestConte
         raise KafkaError(ErrorCode.UNKNOWN_TOPIC_ID)
     topic = existing_topic(ctx, name)
     ctx.broker.quotas.change_partitions(topic.partitions, ctx, rejects=ctx.version >= QUOTA_ERROR_SINCE)
-    with ctx.changing("delete topic", topic=topic.name):
-        await ctx.engine.topics.delete(topic.name)
+    await ctx.cluster.delete_topic(topic.name)
     return Result(name=topic.name, topic_id=topic.id)
 
 

@@ -62,13 +62,15 @@ async def leave_group(request: Any, ctx: RequestContext) -> Any:
         for index, each in enumerate(request.members if ctx.version >= MEMBERS_SINCE else ())
         if not each.member_id or (each.reason or "").startswith(BY_ADMIN)
     }
-    with ctx.trying("remove member", group=request.group_id, member=" ".join(removed.values())) if removed else OWN:
+    async with (
+        ctx.trying("remove member", group=request.group_id, member=" ".join(removed.values())) if removed else OWN
+    ):
         left: LeaveGroupResponse = await ctx.engine.groups.handle(request.group_id, LeaveGroup(leaving))
     if ctx.version < MEMBERS_SINCE:
         return Response(error_code=left.errors[0])
     for index, name in removed.items():
         if not left.errors[index]:
-            ctx.changed("remove member", group=request.group_id, member=name)
+            await ctx.changed("remove member", group=request.group_id, member=name)
     members = [
         Member(member.member_id, member.instance_id, error) for member, error in zip(leaving, left.errors, strict=True)
     ]

@@ -56,7 +56,7 @@ async def mark_resent(request: Any, ctx: RequestContext) -> Any:
     storage, first = ctx.engine.storage, ctx.engine.log.partitions.get(topic, 0)
     wait_ms = await take_resending(storage, first, request.holder, 0 if request.release else LEASE_MS)
     if request.letters and not wait_ms:
-        with ctx.changing("resend dead letters", topic=topic.name, letters=str(len(request.letters))):
+        async with ctx.changing("resend dead letters", topic=topic.name, letters=str(len(request.letters))):
             await mark(topic, request.letters, ctx)
     return API.Response(wait_ms=wait_ms)
 

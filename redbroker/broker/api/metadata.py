@@ -18,7 +18,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -163,8 +162,7 @@ async def create_or_reject(wanted: Any, code: ErrorCode, create: bool, ctx: Requ
         ctx.require(Right.CREATE_TOPIC, wanted.name)
     partitions = ctx.engine.settings.num_partitions
     ctx.broker.quotas.change_partitions(partitions, ctx, rejects=True)  # the client retries
-    creating = partial(ctx.changing, "create topic", topic=wanted.name, partitions=str(partitions))
-    return await ctx.engine.topics.ensure(wanted.name, creating=creating)
+    return await ctx.cluster.ensure_topic(wanted.name)
 
 
 def retriable_error(code: ErrorCode) -> ErrorCode:

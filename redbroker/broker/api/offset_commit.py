@@ -76,7 +76,7 @@ async def offset_commit(request: Any, ctx: RequestContext) -> Any:
         if request.member_id or not await is_move(request.group_id, commits, ctx):
             return await commit(commits)
         offsets = {TopicPartition(each.topic, each.partition): each.offset for each in commits}
-        with ctx.changing("move offsets", group=request.group_id, offsets=places(offsets)):
+        async with ctx.changing("move offsets", group=request.group_id, offsets=places(offsets)):
             return await commit(commits)
 
     return await store_offsets(request, API.response, ctx, store, coordinator_error, by_id=ctx.version >= IDS_SINCE)

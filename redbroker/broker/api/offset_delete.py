@@ -65,10 +65,10 @@ async def offset_delete(request: Any, ctx: RequestContext) -> Any:
             else:
                 deletions.append(TopicPartition(topic.name, result.partition_index))
                 results.append(result)
-    with ctx.trying("delete offsets", group=request.group_id, partitions=" ".join(map(str, deletions))):
+    async with ctx.trying("delete offsets", group=request.group_id, partitions=" ".join(map(str, deletions))):
         errors = await ctx.engine.offsets.delete(request.group_id, deletions)
     for result, error in zip(results, errors, strict=True):
         result.error_code = coordinator_error(error) if error else 0
     if deleted := [str(each) for each, error in zip(deletions, errors, strict=True) if not error]:
-        ctx.changed("delete offsets", group=request.group_id, partitions=" ".join(deleted))
+        await ctx.changed("delete offsets", group=request.group_id, partitions=" ".join(deleted))
     return response

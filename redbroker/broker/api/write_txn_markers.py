@@ -75,7 +75,9 @@ async def write_txn_markers(request: Any, ctx: RequestContext) -> Any:
             except KafkaError as error:
                 result.error_code = error.code
                 place = f"{topic.name}:{result.partition_index}"
-                ctx.changed(change_of(marker), producer_id=str(marker.producer_id), partitions=place, failure=error)
+                await ctx.changed(
+                    change_of(marker), producer_id=str(marker.producer_id), partitions=place, failure=error
+                )
 
     wanted = [
         (marker, with_partition(topics[topic.name], result.partition_index), result)
@@ -92,7 +94,7 @@ async def write_txn_markers(request: Any, ctx: RequestContext) -> Any:
             if not each.error_code
         ]
         if ended:
-            ctx.changed(change_of(marker), producer_id=str(marker.producer_id), partitions=" ".join(ended))
+            await ctx.changed(change_of(marker), producer_id=str(marker.producer_id), partitions=" ".join(ended))
     return response
 
 

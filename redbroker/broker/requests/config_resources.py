@@ -197,7 +197,7 @@ async def alter(request: Any, response: Struct, plan: Plan, ctx: RequestContext)
                 values = [f"{name}={value if name in current.table else HIDDEN}" for name, value in changes.set.items()]
                 kind, name = ConfigResourceType(each.resource_type).name, each.resource_name
                 named = ({} if kind == "BROKER" else {kind.lower(): name}) | {"resource": f"{kind.title()}:{name}"}
-                with ctx.changing("change configs", **named, set=" ".join(values), unset=" ".join(changes.unset)):
+                async with ctx.changing("change configs", **named, set=" ".join(values), unset=" ".join(changes.unset)):
                     await configure(changes.set, changes.unset)
             errors.append(None)
         except KafkaError as error:

@@ -11,11 +11,11 @@ from starlette.routing import Route
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.console.access import Right
-from redbroker.console.context import console_of, visitor_of
+from redbroker.console.context import cluster_of, console_of, visitor_of
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
 from redbroker.console.listing import Listing
-from redbroker.console.pages.security import ROWS_MAX, as_field, change_security, security_of, stored_acls
+from redbroker.console.pages.security import ROWS_MAX, as_field, security_of, stored_acls
 from redbroker.console.rendering import page
 from redbroker.operations.acls import check_resource, grouped, kind_name, resources_of, row_of, wanted_acls, word_of
 from redbroker.operations.names import check_typed, doubt_about, user_name
@@ -139,7 +139,7 @@ async def add(request: Request) -> Response:
     stored = set(await acls_to_change(request))
     wanted, _ = described_by(request)
     if new := {acl.pack(): "" for acl in wanted if acl not in stored}:
-        await change_security(request, acls=new)
+        await cluster_of(request).security.change(acls=new)
     query = urlencode({"name": user_name(wanted[0].principal), "result": "acls"})
     return RedirectResponse(f"/access/user?{query}", 303)
 
@@ -171,7 +171,7 @@ async def remove(request: Request) -> Response:
     chosen = [acl for acl in found if word_of(acl.operation) in form]
     if not chosen:
         raise UsageError("Nothing was removed; fix: go back, and select an operation.")
-    await change_security(request, acls={acl.pack(): None for acl in chosen})
+    await cluster_of(request).security.change(acls={acl.pack(): None for acl in chosen})
     query = urlencode({"q": user_name(chosen[0].principal), "result": len(chosen)})
     return RedirectResponse(f"/access/acls?{query}", 303)
 

@@ -55,9 +55,9 @@ async def dead_letters(request: Request) -> Response:
     rows: list[dict[str, Any]] = []
     deadline_s = time.monotonic() + RECENT_S  # later rows have no newest letter
     for topic in topics[:TOPICS_MAX]:
-        waiting, resent = await waiting_in(console.engine, topic)
-        _, ends = await span_of(console.engine, topic, ())
-        newest = (await recent(console.engine, topic, ends, 1, deadline_s - time.monotonic())).letters
+        waiting, resent = await waiting_in(console.cluster, topic)
+        _, ends = await span_of(console.cluster, topic, ())
+        newest = (await recent(console.cluster, topic, ends, 1, deadline_s - time.monotonic())).letters
         rows.append({"topic": topic.name, "waiting": waiting, "resent": resent, "newest": next(iter(newest), None)})
     rows.sort(key=lambda row: -row["newest"].record.timestamp if row["newest"] else 0)
     retries = [
@@ -86,7 +86,7 @@ async def _dead_letter_topics(console: Console, visitor: Visitor) -> tuple[list[
     readable = [each for each in console.engine.topics.all().values() if visitor.allows(Right.READ_TOPIC, each.name)]
     unchecked, found = sorted(readable, key=order), []
     while unchecked and time.monotonic() < deadline_s:
-        found += await dead_letter_topics(console.engine, unchecked[:TOPICS_AT_ONCE])
+        found += await dead_letter_topics(console.cluster, unchecked[:TOPICS_AT_ONCE])
         del unchecked[:TOPICS_AT_ONCE]
     return found, len(unchecked)
 
@@ -96,9 +96,9 @@ async def topic_letters(request: Request) -> Response:
     console, visitor, topic = console_of(request), visitor_of(request), await topic_of(request, Right.READ_TOPIC)
     cause, every = request.query_params.get("cause", ""), request.query_params.get("all") == "1"
     before = request.query_params.get("before", "")
-    _, ends = await span_of(console.engine, topic, ())
-    found = await recent(console.engine, topic, offsets_of(before, ends), RECENT_MAX, RECENT_S)
-    resent = await resent_of(console.engine, topic)
+    _, ends = await span_of(console.cluster, topic, ())
+    found = await recent(console.cluster, topic, offsets_of(before, ends), RECENT_MAX, RECENT_S)
+    resent = await resent_of(console.cluster, topic)
 
     def is_resent(letter: Letter) -> bool:
         return letter.record.offset in resent[letter.partition]
@@ -108,7 +108,7 @@ async def topic_letters(request: Request) -> Response:
     matching = [each for each in wanted if not cause or cause_kind(each[1].header("cause")) == cause]
     rows = matching[:ROWS]
     older = found.ends_after(rows[-1][0] + 1 if len(matching) > ROWS else len(found.letters))
-    waiting, sent = await waiting_in(console.engine, topic)
+    waiting, sent = await waiting_in(console.cluster, topic)
     problem = await console.load_schemas(each.record for _, each in rows)
     return page(
         request, "dead_letters/letters.html", topic=topic, cause=cause, all=every, before=before,
@@ -135,12 +135,12 @@ async def letter_page(
     console, visitor = console_of(request), visitor_of(request)
     found = None
     if place[0] < topic.partitions:
-        span = await span_of(console.engine, topic, [place])
-        async for each in letters(console.engine, topic, span):
+        span = await span_of(console.cluster, topic, [place])
+        async for each in letters(console.cluster, topic, span):
             found = each
     if found is None:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"{topic.name} has no dead letter {place[0]}:{place[1]}.")
-    resent = found.record.offset in (await resent_of(console.engine, topic))[found.partition]
+    resent = found.record.offset in (await resent_of(console.cluster, topic))[found.partition]
     return page(
         request, "dead_letters/letter.html", 400 if fault else 200, topic=topic, letter=found, resent=resent,
         registry_problem=await console.load_schemas([found.record]),

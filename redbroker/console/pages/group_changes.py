@@ -11,19 +11,25 @@ import orjson
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.groups import plan_seek, require_deletable, require_no_streams, seek, selected, snapshot
+from redbroker.admin.groups import (
+    Move,
+    carry_out,
+    delete_groups,
+    plan_seek,
+    require_deletable,
+    require_no_streams,
+    selected,
+    snapshot,
+)
 from redbroker.admin.lookups import topic_named
 from redbroker.admin.moments import moment_ms
 from redbroker.admin.positions import Position
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
-from redbroker.base.types import TopicPartition
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.console.access import Right
-from redbroker.console.context import console_of, visitor_of
+from redbroker.console.context import cluster_of, visitor_of
 from redbroker.console.faults import sentence_of
 from redbroker.console.forms import form_of
 from redbroker.console.rendering import page
-from redbroker.engine.audit.changes import places
-from redbroker.engine.groups.maintenance import require_empty
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -31,8 +37,8 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
+    from redbroker.admin.cluster import Cluster
     from redbroker.console.access import Visitor
-    from redbroker.engine import Engine
 
 __all__ = ["partition_numbers", "position_of", "routes"]
 
@@ -43,19 +49,19 @@ ROWS_MAX = 300
 
 async def show_seek(request: Request, refused: str = "") -> Response:
     """`/group/seek?name=G&topic=T&partitions=0,3-5&to=offset&value=120`: a form, and with `to`, a preview."""
-    console, visitor = console_of(request), visitor_of(request)
+    cluster, visitor = cluster_of(request), visitor_of(request)
     chosen = {key: request.query_params.get(key, "").strip() for key in ("topic", "partitions", "to", "value")}
     name = request.query_params.get("name", "")
     visitor.require_change(Right.READ_GROUP, name)
-    group = await snapshot(console.engine, name, visitor.sees_group)
+    group = await snapshot(cluster, name)
     topics = sorted({row["topic"] for row in group["partitions"] if visitor.sees_topic(row["topic"])})
     values: dict[str, Any] = {
         "group": group, "topics": topics, "chosen": chosen, "rows": [], "left_out": [], "blocked": "", "members": [],
-        "plan": "", "refused": refused,
+        "plan": "", "refused": refused, "note": "",
     }  # fmt: skip
     try:
-        await require_no_streams(console.engine, name, f"streams reset {name} --to start")
-        await require_empty(console.engine.groups, console.engine.settings, name)
+        await require_no_streams(cluster, name, f"streams reset {name} --to start")
+        await cluster.report("group.require_empty", name)
     except UsageError as error:
         values["blocked"] = str(error)
     except KafkaError as error:
@@ -64,33 +70,33 @@ async def show_seek(request: Request, refused: str = "") -> Response:
         values |= {"blocked": error.message, "members": group["members"][:MEMBERS_MAX]}
     if chosen["to"] and not values["blocked"]:
         try:
-            values |= await _preview(console.engine, visitor, name, chosen)
+            values |= await _preview(cluster, visitor, name, chosen)
         except UsageError as error:
             values["refused"] = refused or str(error)
     return page(request, "groups/group_seek.html", 409 if refused else 200, **values)
 
 
-async def _preview(engine: Engine, visitor: Visitor, name: str, chosen: Mapping[str, str]) -> dict[str, Any]:
+async def _preview(cluster: Cluster, visitor: Visitor, name: str, chosen: Mapping[str, str]) -> dict[str, Any]:
     """What the chosen move would change."""
     position = position_of(chosen["to"], chosen["value"])
     words = []
     if topic := chosen["topic"]:
         visitor.require(Right.READ_TOPIC, topic)
-        known = topic_named(engine, topic, visitor.sees_topic)
+        known = topic_named(cluster, topic)
         numbers = partition_numbers(chosen["partitions"], known.partitions)
         words = [f"{topic}:{number}" for number in numbers]
     elif chosen["partitions"]:
         raise UsageError("Choose the topic of these partitions.")
-    partitions, left_out = await selected(engine, name, words)
+    partitions, left_out = await selected(cluster, name, words)
     if not all(map(visitor.sees_topic, partitions)):
         raise UsageError("This group also reads topics that you may not see. Choose one of the others.")
     for each in partitions:
         visitor.require(Right.READ_TOPIC, each)
-    rows = await plan_seek(engine, name, position, partitions)
+    rows = await plan_seek(cluster, name, position, partitions)
     changes = [row["change"] or 0 for row in rows]
     return {
         "rows": rows[:ROWS_MAX], "count": len(rows), "left_out": [*filter(visitor.sees_topic, left_out)],
-        "again": -sum(change for change in changes if change < 0),
+        "note": position.note, "again": -sum(change for change in changes if change < 0),
         "skipped": sum(change for change in changes if change > 0),
         "plan": orjson.dumps([[row["topic"], row["partition"], row["from"], row["to"]] for row in rows]).decode(),
     }  # fmt: skip
@@ -128,18 +134,13 @@ def partition_numbers(text: str, count: int) -> list[int]:
 
 async def move(request: Request) -> Response:
     """`POST /group/seek?…` with the plan that the person saw. It is committed as it is, or refused."""
-    console, visitor, form = console_of(request), visitor_of(request), await form_of(request)
+    cluster, visitor, form = cluster_of(request), visitor_of(request), await form_of(request)
     name = request.query_params.get("name", "")
     visitor.require_change(Right.READ_GROUP, name)
-    await require_no_streams(console.engine, name, f"streams reset {name} --to start")
+    await require_no_streams(cluster, name, f"streams reset {name} --to start")
     rows = _plan(form.get("plan", ""))
-    for topic in {row["topic"] for row in rows}:
-        visitor.require(Right.READ_TOPIC, topic)
-        topic_named(console.engine, topic, visitor.sees_topic)
-    offsets = places({TopicPartition(row["topic"], row["partition"]): row["to"] for row in rows})
     try:
-        with visitor.changing("move offsets", group=name, partitions=str(len(rows)), offsets=offsets):
-            await seek(console.engine, name, rows)
+        await carry_out(cluster, name, rows)
     except UsageError as error:
         return await show_seek(request, str(error))
     except KafkaError as error:
@@ -149,7 +150,7 @@ async def move(request: Request) -> Response:
     return RedirectResponse(f"/group?{urlencode({'name': name, 'result': len(rows)})}", 303)
 
 
-def _plan(text: str) -> list[dict[str, Any]]:
+def _plan(text: str) -> list[Move]:
     """Read the plan that `_preview` has written."""
     try:
         rows = [(str(topic), int(number), old, int(to)) for topic, number, old, to in orjson.loads(text)]
@@ -157,17 +158,17 @@ def _plan(text: str) -> list[dict[str, Any]]:
             raise ValueError
     except (ValueError, TypeError):
         raise UsageError("The request has no valid plan. Open the page again.") from None
-    return [dict(zip(("topic", "partition", "from", "to"), row, strict=True)) for row in rows]
+    return [{"topic": topic, "partition": at, "from": old, "to": to, "change": None} for topic, at, old, to in rows]
 
 
 async def show_delete(request: Request) -> Response:
     """`/group/delete?name=G`: what would be lost."""
-    console, visitor = console_of(request), visitor_of(request)
+    cluster, visitor = cluster_of(request), visitor_of(request)
     name = request.query_params.get("name", "")
     visitor.require_change(Right.DELETE_GROUP, name)
-    group, blocked = await snapshot(console.engine, name, visitor.sees_group), ""
+    group, blocked = await snapshot(cluster, name), ""
     try:
-        await require_deletable(console.engine, name)
+        await require_deletable(cluster, name)
     except (UsageError, KafkaError) as error:
         blocked = sentence_of(error)
     committed = [row for row in group["partitions"] if row["committed"] is not None]
@@ -181,14 +182,9 @@ async def show_delete(request: Request) -> Response:
 
 async def delete(request: Request) -> Response:
     """`POST /group/delete?name=G`."""
-    console, visitor = console_of(request), visitor_of(request)
     name = request.query_params.get("name", "")
-    visitor.require_change(Right.DELETE_GROUP, name)
     try:
-        await require_deletable(console.engine, name)
-        with visitor.changing("delete group", group=name):
-            [result] = await console.engine.groups.delete([name])
-            raised(result)
+        await delete_groups(cluster_of(request), [name])
     except KafkaError as error:
         if error.code != ErrorCode.GROUP_ID_NOT_FOUND:  # a second click
             raise

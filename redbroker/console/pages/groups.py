@@ -13,7 +13,7 @@ from redbroker.admin.reports import Question
 from redbroker.admin.reports.groups import rows_of, snapshot
 from redbroker.base.errors import KafkaError
 from redbroker.console.access import Right
-from redbroker.console.context import console_of, visitor_of
+from redbroker.console.context import cluster_of, console_of, visitor_of
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
 from redbroker.engine.log.log import values
@@ -106,7 +106,7 @@ async def group(request: Request) -> Response:
     visitor.require(Right.DESCRIBE_GROUP, name)
     found = await snapshot(console.engine, Question(name, sees_topic=visitor.sees_topic))
     if found is None:
-        raise await not_found(console.engine, name, visitor.sees_group)
+        raise await not_found(cluster_of(request), name)
     partitions, members = found["partitions"], found["members"][:MEMBERS_MAX]
     for each in members:
         for role in ("assigned", "standby"):

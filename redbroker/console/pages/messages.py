@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.routing import Route
 
-from redbroker.admin.counts import records_between
 from redbroker.admin.positions import Position, resolve
+from redbroker.admin.reports.topics import records_in_ranges
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.console.access import Right
 from redbroker.console.context import console_of, from_console, topic_of, visitor_of
@@ -87,7 +87,7 @@ async def _part(console: Console, topic: Topic, query: Query) -> dict[str, Any]:
     backwards = query.start == "end"
     starts = dict(ends)
     if not backwards:
-        starts |= await resolve(console.engine, topic, Position.parse(query.start), bounds.keys() - given.keys())
+        starts |= await resolve(console.cluster, topic, Position.parse(query.start), bounds.keys() - given.keys())
     if not new_only:
         starts |= {partition: offset for partition, offset in given.items() if partition in bounds}
     floors = ends | given if new_only else None
@@ -99,7 +99,7 @@ async def _part(console: Console, topic: Topic, query: Query) -> dict[str, Any]:
     positions = dict.fromkeys(partitions, UNKNOWN) | given | (ends if query.live else got.positions)
     counts = {} if query.live else {"read": read, "found": found, "ms": ms}
     full = got.found and found % ROWS == 0
-    until = {partition: bound.high_watermark for partition, bound in bounds.items()}
+    unstable = [(partition, ends[partition], bound.high_watermark) for partition, bound in bounds.items()]
 
     def preview(record: Record, part: str) -> str:
         text = console.listed(record, part) or b""
@@ -114,7 +114,8 @@ async def _part(console: Console, topic: Topic, query: Query) -> dict[str, Any]:
         "new_only": new_only,
         "left": got.left,
         "hidden": got.hidden,
-        "open": sum((await records_between(console.engine, topic, ends, until, COUNT_CALLS_MAX)).values()),
+        "note": Position.parse(query.start).note,
+        "open": sum(await records_in_ranges(console.engine, topic, unstable, COUNT_CALLS_MAX)),
         "faults": faults + got.faults,
         "read": read,
         "count": found,
@@ -127,7 +128,7 @@ async def _until(console: Console, topic: Topic, query: Query, bounds: dict[int,
     start, end = Position.parse(query.start), Position.parse(f"@{query.until}")
     if start.kind == "time" and start.value >= end.value:
         raise UsageError("The end is not after the beginning; fix: choose a later time for Until, or clear it.")
-    ends = await resolve(console.engine, topic, end, bounds, until=True)
+    ends = await resolve(console.cluster, topic, end, bounds, until=True)
     return {
         partition: bound._replace(last_stable_offset=min(bound.last_stable_offset, ends[partition]))
         for partition, bound in bounds.items()

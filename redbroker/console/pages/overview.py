@@ -17,7 +17,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.broker.authorizer import CLUSTER_NAME
 from redbroker.console.access import Right
-from redbroker.console.context import console_of, visitor_of
+from redbroker.console.context import cluster_of, console_of, visitor_of
 from redbroker.console.forms import form_of
 from redbroker.console.pages.counts import count_messages
 from redbroker.console.pages.dead_letters import USUAL_NAME
@@ -110,12 +110,8 @@ async def overview(request: Request) -> Response:
 
 async def forget_worker(request: Request) -> Response:
     """`POST /workers/forget`: expect a missing worker no longer. A second click changes nothing."""
-    visitor = visitor_of(request)
-    visitor.require_change(Right.ALTER_CLUSTER, CLUSTER_NAME)
-    address = (await form_of(request)).get("address", "")
-    with visitor.changing("forget worker", worker=address) as logged:
-        if not await console_of(request).engine.workers.forget(address):
-            logged.clear()
+    visitor_of(request).require_change(Right.ALTER_CLUSTER, CLUSTER_NAME)
+    await cluster_of(request).forget_worker((await form_of(request)).get("address", ""))
     return RedirectResponse("/", 303)
 
 
@@ -143,8 +139,8 @@ async def new_letters(console: Console, visitor: Visitor) -> dict[str, int] | No
     ]
     with contextlib.suppress(KafkaError, TimeoutError):
         async with timeout(WAIT_S):
-            for topic in await dead_letter_topics(console.engine, usual[:ROWS]):
-                waiting, _ = await waiting_in(console.engine, topic)
+            for topic in await dead_letter_topics(console.cluster, usual[:ROWS]):
+                waiting, _ = await waiting_in(console.cluster, topic)
                 if waiting:
                     found[topic.name] = waiting
         return found

@@ -63,12 +63,14 @@ async def send_again(request: Request) -> Response:
 
 async def _send(request: Request, topic: Topic, record: Record, partition: int | None) -> Response:
     """Store a record, and open its page."""
-    async with Producer(console_of(request).connection, {"delivery_timeout_ms": DELIVERY_TIMEOUT_MS}) as producer:
-        with visitor_of(request).changing("send message", topic=topic.name) as logged:
-            sent = await producer.send(
-                topic.name, record.value, key=record.key, headers=record.headers, partition=partition
-            )
-            logged.update(partition=str(sent.partition), offset=str(sent.offset))
+    async with (
+        Producer(console_of(request).connection, {"delivery_timeout_ms": DELIVERY_TIMEOUT_MS}) as producer,
+        visitor_of(request).changing("send message", topic=topic.name) as logged,
+    ):
+        sent = await producer.send(
+            topic.name, record.value, key=record.key, headers=record.headers, partition=partition
+        )
+        logged.update(partition=str(sent.partition), offset=str(sent.offset))
     return RedirectResponse(f"/topics/{topic.name}/messages/{sent.partition}/{sent.offset}?sent=1", 303)
 
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from starlette.routing import Route
 
-from redbroker.console.context import console_of, visitor_of
+from redbroker.console.context import cluster_of, visitor_of
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
 from redbroker.operations.queues import dlq_of, queue_names, queue_rows
@@ -23,10 +23,10 @@ QUEUES_MAX = 50
 
 async def queues(request: Request) -> Response:
     """`/queues?q=…&page=…`."""
-    engine, visitor = console_of(request).engine, visitor_of(request)
+    cluster, visitor = cluster_of(request), visitor_of(request)
     listing = Listing(request, QUEUES_MAX)
-    names = [name for name in await queue_names(engine) if visitor.sees_group(name) and visitor.sees_topic(name)]
-    rows = await queue_rows(engine, listing.page(filter(listing.fits, names)))
+    names = [name for name in await queue_names(cluster) if visitor.sees_group(name) and visitor.sees_topic(name)]
+    rows = await queue_rows(cluster.engine, listing.page(filter(listing.fits, names)))
     return page(request, "groups/queues.html", rows=rows, listing=listing, total=len(names), dlq_of=dlq_of)
 
 

@@ -10,10 +10,11 @@ from starlette.routing import Route
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.console.access import Right
+from redbroker.console.context import cluster_of
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
 from redbroker.console.listing import Listing
-from redbroker.console.pages.security import ROWS_MAX, as_field, change_security, security_of
+from redbroker.console.pages.security import ROWS_MAX, as_field, security_of
 from redbroker.console.rendering import page
 from redbroker.operations.names import check_typed, doubt_about
 from redbroker.operations.quotas import EACH, NAMES, amount, named, shown
@@ -106,7 +107,9 @@ async def add(request: Request) -> Response:
 
 async def store(request: Request, entity: QuotaEntity, values: Mapping[str, float | None], result: str) -> Response:
     """Change quotas of an entity, and open the list."""
-    await change_security(request, quotas=pack_quotas({(entity, key): value for key, value in values.items()}))
+    await cluster_of(request).security.change(
+        quotas=pack_quotas({(entity, key): value for key, value in values.items()})
+    )
     return RedirectResponse(f"/access/quotas?result={result}", 303)
 
 

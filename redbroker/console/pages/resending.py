@@ -22,6 +22,7 @@ from redbroker.console.pages.produce import data_of
 from redbroker.console.rendering import page
 from redbroker.operations.dead_letters.letters import cause_kind, recent, resent_of, span_of, waiting_in
 from redbroker.operations.dead_letters.resending import BusyError, Selection, resend
+from redbroker.operations.dead_letters.senders import RedisSender
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -39,16 +40,16 @@ async def ask(request: Request) -> Response:
     """`/dead-letters/NAME/resend?cause=KIND`: how many letters would be sent, and where."""
     console, topic = console_of(request), await topic_of(request, Right.READ_TOPIC, change=True)
     cause = request.query_params.get("cause", "")
-    starts, ends = await span_of(console.engine, topic, ())
-    found = await recent(console.engine, topic, ends, RECENT_MAX, RECENT_S)
-    resent = await resent_of(console.engine, topic)
+    starts, ends = await span_of(console.cluster, topic, ())
+    found = await recent(console.cluster, topic, ends, RECENT_MAX, RECENT_S)
+    resent = await resent_of(console.cluster, topic)
     targets = Counter(
         letter.history.topic
         for letter in found.letters
         if letter.record.offset not in resent[letter.partition]
         and (not cause or cause_kind(letter.header("cause")) == cause)
     )
-    waiting, _ = await waiting_in(console.engine, topic)
+    waiting, _ = await waiting_in(console.cluster, topic)
     return page(
         request, "dead_letters/resend.html", topic=topic, cause=cause, targets=targets.most_common(), waiting=waiting,
         complete=found.ends_after(len(found.letters)) is None, next=offsets_text(starts), ends=offsets_text(ends),
@@ -74,7 +75,7 @@ async def send(request: Request) -> Response:
     except UsageError as error:
         typed = form["value"].replace("\r\n", "\n")
         return await letter_page(request, topic, places.pop(), fault=str(error), typed=typed)
-    starts, ends = await span_of(console.engine, topic, places)
+    starts, ends = await span_of(console.cluster, topic, places)
     if "ends" in form:
         ends = offsets_of(form["ends"], ends)
         starts = {each: max(offset, starts[each]) for each, offset in offsets_of(form.get("next", ""), ends).items()}
@@ -87,19 +88,8 @@ async def send(request: Request) -> Response:
     selection = Selection(frozenset(places), cause=form.get("cause", ""), corrected=corrected)
     busy, following = "", dict(starts)
     try:
-        with visitor.changing("resend dead letters", topic=topic.name) as logged:
-
-            def advance(count: int) -> None:
-                if count:
-                    logged["letters"] = str(int(logged.get("letters", 0)) + count)
-
-            outcome = await resend(
-                console.connection, topic, selection, advance, span=(starts, ends), seconds_max=REQUEST_S,
-                refusal=refusal,
-            )  # fmt: skip
-            logged.update(letters=str(outcome.sent.total()), to=", ".join(outcome.sent))
-            if not outcome.sent:
-                logged.clear()
+        sender = RedisSender(console.connection, topic, visitor)
+        outcome = await resend(sender, selection, span=(starts, ends), seconds_max=REQUEST_S, refusal=refusal)
     except BusyError as error:
         busy = str(error)
     else:

@@ -5,18 +5,16 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import KafkaError
 from redbroker.console.context import console_of, visitor_of
 from redbroker.security.acls import CLUSTER_NAME, AclBinding, unpack_acls
-from redbroker.security.changes import described
 
 if TYPE_CHECKING:
     from starlette.requests import Request
 
     from redbroker.console.access import Right
-    from redbroker.engine.metadata.security import Fields, Security
+    from redbroker.engine.metadata.security import Security
 
-__all__ = ["ROWS_MAX", "as_field", "change_security", "security_of", "stored_acls"]
+__all__ = ["ROWS_MAX", "as_field", "security_of", "stored_acls"]
 
 ROWS_MAX = 100
 """Users, ACLs or quotas on one page."""
@@ -47,19 +45,3 @@ def stored_acls(request: Request) -> Collection[AclBinding]:
     if rules is not None:
         return rules.acls
     return () if console.access.acls_off else [*filter(None, unpack_acls(console.engine.security.acls).values())]
-
-
-async def change_security(request: Request, **tables: Fields) -> None:
-    """Change `users`, `acls` or `quotas`. Each field has a line in the audit log, as at the Kafka port."""
-    failure: dict[str, str] = {}
-    try:
-        await console_of(request).engine.security.change(**tables)
-    except KafkaError as error:
-        failure = {"error": error.message}
-        if not error.may_be_done:
-            tables = {}
-        raise
-    finally:
-        for table, fields in tables.items():
-            for field, value in fields.items():
-                visitor_of(request).log_change(**described(table, field, value), **failure)

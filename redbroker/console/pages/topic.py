@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.counts import records_between
-from redbroker.admin.topics import readable_configs
+from redbroker.admin.reports.topics import records_in_ranges
+from redbroker.admin.topics import alter_configs, readable_configs
 from redbroker.base.errors import KafkaError
 from redbroker.console.access import Right
-from redbroker.console.context import console_of, topic_of, visitor_of
+from redbroker.console.context import cluster_of, console_of, topic_of, visitor_of
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
 from redbroker.console.listing import Listing
@@ -19,8 +19,8 @@ from redbroker.console.rendering import page
 from redbroker.console.summary import duration
 from redbroker.engine.health.status import COUNT_CALLS_MAX
 from redbroker.operations.wording import size
+from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.types import INT_MAX, LONG_MAX, ConfigSource
-from redbroker.settings.kafka_configs.values import without_units
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -42,10 +42,8 @@ async def partitions(request: Request) -> Response:
     rates, workers = console.history.rates(topic.name), console.engine.workers
     logs = await console.engine.status.partitions([(topic, index) for index in shown])
     known = {index: log for index, log in zip(shown, logs, strict=True) if log}
-    counts = await records_between(
-        console.engine, topic, {index: log.log_start_offset for index, log in known.items()},
-        {index: log.log_end_offset for index, log in known.items()}, COUNT_CALLS_MAX,
-    )  # fmt: skip
+    ranges = [(index, log.log_start_offset, log.log_end_offset) for index, log in known.items()]
+    counts = dict(zip(known, await records_in_ranges(console.engine, topic, ranges, COUNT_CALLS_MAX), strict=True))
     rows = [
         {
             "partition": index,
@@ -87,12 +85,11 @@ async def change_config(request: Request) -> Response:
     topic, form = await topic_of(request, Right.ALTER_CONFIGS_TOPIC, change=True), await form_of(request)
     name, value = form.get("config", ""), form.get("value", "")
     unset = "default" in form
-    new = {} if unset else without_units({name: value})
-    changed = {"unset": name} if unset else {"set": f"{name}={new[name]}"}
     try:
-        with visitor_of(request).changing("change configs", topic=topic.name, **changed):
-            await console_of(request).engine.topics.configure(topic.name, new, [name] * unset)
+        await alter_configs(cluster_of(request), topic.name, {} if unset else {name: value}, [name] * unset)
     except KafkaError as error:
+        if name not in TOPIC_CONFIGS:  # the page has no form for it that could show the error
+            raise
         return await listed(request, edited=name, value=value, error=error)
     return RedirectResponse(f"/topics/{topic.name}/configs#{name}", 303)
 

@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING, Any
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
+from redbroker.admin import topics
 from redbroker.admin.positions import Position
-from redbroker.admin.topics import bounds_of, deletion_warnings, grow, plan_trim, records_in, trim
+from redbroker.admin.topics import bounds_of, deletion_warnings, plan_trim, records_in
 from redbroker.base.errors import KafkaError, UsageError
+from redbroker.base.types import TopicPartition
 from redbroker.console.access import Right
-from redbroker.console.context import console_of, topic_of, visitor_of
+from redbroker.console.context import cluster_of, topic_of, visitor_of
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
 from redbroker.console.rendering import page
@@ -31,7 +33,7 @@ __all__ = ["routes"]
 
 async def change(request: Request) -> Response:
     """`/topics/NAME/change`: the forms for all changes. With `?before=…&partition=…`, also a preview of a deletion."""
-    topic, engine, query = await topic_of(request), console_of(request).engine, request.query_params
+    topic, cluster, query = await topic_of(request), cluster_of(request), request.query_params
     if "before" not in query:
         return await forms(request)
     text = query.get("partition", "").strip()
@@ -39,7 +41,7 @@ async def change(request: Request) -> Response:
         if text and not re.fullmatch(r"\d{1,9}", text, re.ASCII):
             raise UsageError(f"{text!r} is not a partition. Write its number, or nothing for all.")
         position = Position.parse(query["before"].strip())
-        targets, lost = await plan_trim(engine, topic, position, [int(text)] if text else range(topic.partitions))
+        targets, lost = await plan_trim(cluster, topic, position, [int(text)] if text else range(topic.partitions))
     except (KafkaError, UsageError) as error:
         return await forms(request, failed="messages", error=error)
     return await forms(
@@ -49,10 +51,10 @@ async def change(request: Request) -> Response:
 
 async def forms(request: Request, *, failed: str = "", error: Exception | None = None, preview: Any = None) -> Response:
     """Return the forms. `failed` names the one with an `error`. `preview`: (partition, first offset kept, messages)."""
-    topic, engine, visitor = await topic_of(request), console_of(request).engine, visitor_of(request)
+    topic, cluster, visitor = await topic_of(request), cluster_of(request), visitor_of(request)
     return page(
-        request, "topics/topic_change.html", status_of(error), topic=topic, records=await records_in(engine, topic),
-        warnings=await deletion_warnings(engine, topic.name, visitor.sees_group),
+        request, "topics/topic_change.html", status_of(error), topic=topic, records=await records_in(cluster, topic),
+        warnings=await deletion_warnings(cluster, topic.name),
         may_grow=visitor.changes(Right.ALTER_TOPIC, topic.name),
         may_delete=visitor.changes(Right.DELETE_TOPIC, topic.name),
         failed=failed, error=sentence_of(error), preview=preview, query=request.query_params,
@@ -66,8 +68,7 @@ async def add_partitions(request: Request) -> Response:
     try:
         if not re.fullmatch(r"\d{1,9}", text, re.ASCII):
             raise UsageError(f"{text!r} is not a number of partitions.")
-        with visitor_of(request).changing("add partitions", topic=topic.name, partitions=text):
-            await grow(console_of(request).engine, topic.name, int(text), visible=visitor_of(request).sees_group)
+        await topics.add_partitions(cluster_of(request), topic.name, int(text))
     except (KafkaError, UsageError) as error:
         return await forms(request, failed="partitions", error=error)
     return RedirectResponse(f"/topics/{topic.name}/partitions", 303)
@@ -77,12 +78,10 @@ async def delete_messages(request: Request) -> Response:
     """`POST /topics/NAME/delete-messages`: delete what the preview has shown."""
     topic, form = await topic_of(request, Right.DELETE_TOPIC, change=True), await form_of(request)
     require_same(topic, form)
-    engine = console_of(request).engine
-    before = [each.log_start_offset for each in await bounds_of(engine, topic)]
-    with visitor_of(request).changing("delete messages", topic=topic.name) as logged:
-        starts = await trim(engine, topic, read_targets(topic, form.get("targets", "")))
-        deleted = sum(start - before[partition] for partition, start in starts.items())
-        logged["messages"] = str(deleted)
+    cluster, targets = cluster_of(request), read_targets(topic, form.get("targets", ""))
+    before = await bounds_of(cluster, topic)
+    starts = await topics.trim(cluster, {TopicPartition(topic.name, number): to for number, to in targets.items()})
+    deleted = sum(start - before[at.partition].log_start_offset for at, start in starts.items())
     return RedirectResponse(f"/topics/{topic.name}/change?result={deleted}", 303)
 
 
@@ -109,8 +108,7 @@ async def delete(request: Request) -> Response:
         error = UsageError(f"Nothing was deleted. Type {topic.name} to confirm.")
         return await forms(request, failed="topic", error=error)
     require_same(topic, form)
-    with visitor_of(request).changing("delete topic", topic=topic.name):
-        await console_of(request).engine.topics.delete(topic.name)
+    await topics.delete_topic(cluster_of(request), topic.name)
     return RedirectResponse(f"/topics?result={topic.name}", 303)
 
 

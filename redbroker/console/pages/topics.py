@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Any
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
+from redbroker.admin.topics import create_topic
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.broker.authorizer import CLUSTER_NAME
 from redbroker.console.access import Right
-from redbroker.console.context import console_of, visitor_of
+from redbroker.console.context import cluster_of, console_of, visitor_of
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
 from redbroker.console.history import TopicState
 from redbroker.console.listing import Listing
 from redbroker.console.pages.counts import count_messages
 from redbroker.console.rendering import page
-from redbroker.settings.kafka_configs.values import without_units
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -60,14 +60,13 @@ async def topics(request: Request) -> Response:
 
 async def create(request: Request) -> Response:
     """`POST /topics`: create a topic. If a value is wrong, the form appears again with the reason."""
-    form, visitor, engine = await form_of(request), visitor_of(request), console_of(request).engine
+    form, visitor = await form_of(request), visitor_of(request)
     name = form.get("name", "").strip()
     if not visitor.allows(Right.CREATE_CLUSTER, CLUSTER_NAME) or not visitor.may_change:
         visitor.require_change(Right.CREATE_TOPIC, name)
     try:
         partitions, configs = count_of(form.get("partitions", "")), configs_of(form.get("configs", ""))
-        with visitor.changing("create topic", topic=name):
-            await engine.topics.create(name, partitions, configs)
+        await create_topic(cluster_of(request), name, partitions, configs)
     except (KafkaError, UsageError) as error:
         return await listed(request, form, error)
     return RedirectResponse(f"/topics/{name}", 303)
@@ -90,7 +89,7 @@ def configs_of(text: str) -> dict[str, str]:
         if not equals:
             raise UsageError(f"{line!r} is not a config. Write NAME=VALUE, one per line.")
         found[name.strip()] = value.strip()
-    return without_units(found)
+    return found
 
 
 async def listed(request: Request, form: Mapping[str, str] | None = None, error: Exception | None = None) -> Response:

@@ -11,11 +11,11 @@ from uuid import UUID
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.reports.transactions import check_abortable, existing, finish, first_offsets, partitions, row
+from redbroker.admin.reports.transactions import check_abortable, existing, first_offsets, partitions, row
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
 from redbroker.console.access import Right
-from redbroker.console.context import console_of, visitor_of
+from redbroker.console.context import cluster_of, console_of, visitor_of
 from redbroker.console.faults import sentence_of
 from redbroker.console.forms import form_of
 from redbroker.console.listing import Listing
@@ -150,10 +150,8 @@ async def abort(request: Request) -> Response:
     engine, visitor, name = console_of(request).engine, visitor_of(request), request.query_params.get("id", "")
     visitor.require_change(Right.WRITE_TRANSACTIONAL_ID, name)
     form, found = await form_of(request), await existing(engine, name, visitor.sees_transaction)
-    with visitor.changing("abort transaction", transactional_id=name):
-        if form.get("number") != str(found.number) or not await engine.transactions.abort(name, found.number):
-            raise UsageError("This transaction has ended meanwhile, so nothing was aborted.")
-    await finish(engine, name)
+    if form.get("number") != str(found.number) or not await cluster_of(request).abort_transaction(name, found.number):
+        raise UsageError("This transaction has ended meanwhile, so nothing was aborted.")
     return RedirectResponse(f"/transaction?{urlencode({'id': name, 'result': 'aborted'})}", 303)
 
 

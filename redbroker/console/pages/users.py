@@ -14,13 +14,13 @@ from starlette.routing import Route
 from redbroker.admin.users import check_password, password_fields, removed_fields
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.console.access import Right
-from redbroker.console.context import console_of, visitor_of
+from redbroker.console.context import cluster_of, console_of, visitor_of
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
 from redbroker.console.listing import Listing
 from redbroker.console.pages.acls import rows_of
 from redbroker.console.pages.quotas import limits_of
-from redbroker.console.pages.security import ROWS_MAX, as_field, change_security, security_of, stored_acls
+from redbroker.console.pages.security import ROWS_MAX, as_field, security_of, stored_acls
 from redbroker.console.rendering import page
 from redbroker.operations.acls import grouped
 from redbroker.operations.names import check_plain, check_typed, user_name
@@ -128,7 +128,7 @@ async def set_password(request: Request, name: str, form: Mapping[str, str], *, 
         raise UsageError("the two passwords differ; fix: type both again")
     fields = await anyio.to_thread.run_sync(password_fields, name, password, mechanisms)
     old = removed_fields(await users_to_change(request, name, exists=exists), [name])
-    await change_security(request, users=old | {field: new for field, new in fields.items() if new})
+    await cluster_of(request).security.change(users=old | {field: new for field, new in fields.items() if new})
 
 
 async def create(request: Request) -> Response:
@@ -185,7 +185,7 @@ async def delete(request: Request) -> Response:
     if form.get("confirm", "").strip() != name.strip():
         return await ask_to_delete(request, UsageError(f"Nothing was deleted. Type {name} to confirm."))
     acls = dict.fromkeys(acl.pack() for acl in own_acls(request, name)) if "acls" in form else {}
-    await change_security(request, users=removed_fields(stored, [name]), acls=acls)
+    await cluster_of(request).security.change(users=removed_fields(stored, [name]), acls=acls)
     return RedirectResponse(f"/access?{urlencode({'result': name})}", 303)
 
 

@@ -20,8 +20,7 @@ import logging
 import os
 import secrets
 import socket
-from collections.abc import AsyncIterator, Mapping
-from functools import partial
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 import anyio
@@ -107,35 +106,21 @@ class Changes:
         note = orjson.dumps({"author": self.author, "api": self.api, "change": change} | texts)
         return (self._keys.unlogged,), (UNLOGGED_MAX - 1, note)
 
-    async def record(self, change: str, *, failure: KafkaError | None = None, **details: str | int) -> None:
-        """Note a change that was made; see `note`.
+    async def record(self, change: str, **details: str | int) -> None:
+        """Note a change that was made, or may be made in spite of an `error`; see `note`.
 
-        If it may have been made in spite of a `failure`, the note has the error. After another failure, there is no
-        note. If Redis does not respond, only a warning remains.
+        If Redis does not respond, only a warning remains.
         """
-        if failure is not None:
-            if not failure.may_be_done:
-                return
-            details["error"] = failure.message
         keys, args = self.note(change, **details)
         if not keys:
             return
-        send = partial(self._storage.run, script("log_change"), (*keys, self._keys.changes), args)
         try:
-            await send(fail_fast=failure is not None)
+            await self._storage.run(
+                script("log_change"), (*keys, self._keys.changes), args, fail_fast="error" in details
+            )
         except KafkaError as error:
-            done = "is done" if failure is None else "may be done"
+            done = "may be done" if "error" in details else "is done"
             log.warning("%s %s, but the audit log of the workers will not have it: %s", change, done, error.message)
-
-    @contextlib.asynccontextmanager
-    async def recording(self, change: str, **details: str | int) -> AsyncIterator[None]:
-        """Note the change that the block makes."""
-        try:
-            yield
-        except KafkaError as error:
-            await self.record(change, failure=error, **details)
-            raise
-        await self.record(change, failure=None, **details)
 
     async def take(self) -> list[bytes]:
         """Return some notes, as JSON; see `Unlogged`."""
@@ -156,22 +141,11 @@ class Changes:
         self._changed = anyio.Event()
 
 
-async def record_trim(changes: Changes, starts: Mapping[TopicPartition, int | KafkaError]) -> None:
-    """Note which records were deleted: those before `starts`. Some partitions may have an error instead."""
-    for name in dict.fromkeys(at.topic for at in starts):
-        found = {at: start for at, start in starts.items() if at.topic == name}
-        if trimmed := {at: start for at, start in found.items() if not isinstance(start, KafkaError)}:
-            await changes.record("delete messages", topic=name, before=places(trimmed))
-        if errors := {at: each for at, each in found.items() if isinstance(each, KafkaError) and each.may_be_done}:
-            partitions, failure = " ".join(map(str, errors)), next(iter(errors.values()))
-            await changes.record("delete messages", failure=failure, topic=name, partitions=partitions)
-
-
 async def record_alone(storage: Storage, settings: Settings, change: str, **details: str | int) -> None:
     """Note a change by a command that opens no engine."""
     changes = Changes(storage, MetaKeys(settings.key_prefix), settings)
     changes.author, changes.api = this_user(), "command"
-    await changes.record(change, failure=None, **details)
+    await changes.record(change, **details)
 
 
 def assignments(configs: Mapping[str, object]) -> dict[str, str]:

@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -222,7 +222,7 @@ class Topics(TopicCache):
 
     async def ensure(
         self, name: str, partitions: int | None = None, configs: Mapping[str, ConfigValue | None] | None = None,
-        *, creating: Callable[[], AbstractContextManager[None]] = nullcontext,
+        *, creating: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
     ) -> Topic:  # fmt: skip
         """The topic with this name. If there is none, create it. Several processes can call this at the same time.
 
@@ -239,7 +239,7 @@ class Topics(TopicCache):
             if topic := await self.find(name):
                 return topic
             try:
-                with creating():
+                async with creating():
                     return await self.create(name, partitions, configs)
             except KafkaError as error:
                 if error.code is not ErrorCode.TOPIC_ALREADY_EXISTS:

@@ -8,7 +8,6 @@ import re
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.admin.cluster import is_port, report
 from redbroker.admin.counts import records_between
 from redbroker.admin.positions import Position, resolve
 from redbroker.app.retries import PREFIX, History, history_of
@@ -83,9 +82,8 @@ def _translated(record: Record) -> Record:
 async def dead_letter_topics(cluster: Cluster, topics: Sequence[Topic] | None = None) -> list[Topic]:
     """Those of the topics, or of all, whose newest record is a dead letter."""
     if topics is None:
-        topics = sorted(cluster.topics.all().values(), key=lambda topic: topic.name)
-    if is_port(cluster):
-        topics = [each for each in topics if cluster.topics.is_readable(each.name)]
+        topics = sorted(cluster.topics().values(), key=lambda topic: topic.name)
+    topics = [each for each in topics if cluster.is_readable(each.name)]
     found: list[Topic] = []
     for some in portions(topics, TOPICS_AT_ONCE):
         dead = await asyncio.gather(*(_ends_dead(cluster, topic) for topic in some))
@@ -94,7 +92,7 @@ async def dead_letter_topics(cluster: Cluster, topics: Sequence[Topic] | None = 
 
 
 async def _ends_dead(cluster: Cluster, topic: Topic) -> bool:
-    bounds = await cluster.log.bounds([(topic, index) for index in range(topic.partitions)], fail_fast=True)
+    bounds = await cluster.bounds(topic, range(topic.partitions), fail_fast=True)
     logs = {index: bound for index, bound in enumerate(bounds) if not isinstance(bound, KafkaError)}
     newest = max(logs, key=lambda index: logs[index].max_timestamp, default=None)
     if newest is None or logs[newest].high_watermark == logs[newest].log_start_offset:
@@ -137,7 +135,7 @@ async def letters(cluster: Cluster, topic: Topic, span: Span) -> AsyncIterator[L
 
 async def resent_of(cluster: Cluster, topic: Topic) -> list[OffsetRanges]:
     """For each partition, which letters were sent again."""
-    return [OffsetRanges(each) for each in await report(cluster, "topic.resent", topic.name)]
+    return [OffsetRanges(each) for each in await cluster.report("topic.resent", topic.name)]
 
 
 async def waiting_in(cluster: Cluster, topic: Topic) -> tuple[int, int]:

@@ -16,9 +16,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
-from uuid import uuid4
 
-from redbroker.admin.cluster import is_port
 from redbroker.app.jobs.job import UNIQUE
 from redbroker.base.background import shielded
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
@@ -30,10 +28,6 @@ from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
-    from redbroker.admin.remote.through_port import Port
-    from redbroker.client.connection import Connection
-    from redbroker.engine.metadata.topic import Topic
-    from redbroker.operations.dead_letters.port_sender import PortSender
     from redbroker.operations.dead_letters.senders import Sender
 
 PORTION = 100
@@ -72,8 +66,7 @@ class Resending:
 
 
 async def resend(
-    connection: Connection | Port,
-    topic: Topic,
+    sender: Sender,
     selection: Selection,
     advance: Callable[[int], Any] = lambda count: None,
     *,
@@ -85,9 +78,13 @@ async def resend(
 
     `refusal` returns why nothing may be sent to a topic, or an empty text.
     """
-    sender, now_s = _sender(connection, topic), asyncio.get_running_loop().time
-    cluster, deadline_s = sender.cluster, now_s() + seconds_max
-    async with _alone(sender, topic), sender.producer:
+    cluster, topic, now_s = sender.cluster, sender.topic, asyncio.get_running_loop().time
+    deadline_s = now_s() + seconds_max
+    async with (
+        _alone(sender),
+        sender.producer,
+        cluster.caller.changing("resend dead letters", topic=topic.name) as logged,
+    ):
         resent = await resent_of(cluster, topic)
         starts, ends = span or await span_of(cluster, topic, selection.places)
         outcome = Resending(set(selection.places), dict(starts))
@@ -125,19 +122,11 @@ async def resend(
             error.add_note(f"{counted(outcome.sent.total(), 'letter')} resent. To continue, repeat this.{twice}")
             raise
         finally:
-            if count := outcome.sent.total():
-                await _uninterrupted(sender.record(count))
+            if outcome.sent:
+                logged.update(letters=str(outcome.sent.total()), to=", ".join(outcome.sent))
+        if not outcome.sent:
+            logged.clear()
     return outcome
-
-
-def _sender(connection: Connection | Port, topic: Topic) -> Sender | PortSender:
-    if is_port(connection):
-        from redbroker.operations.dead_letters.port_sender import PortSender
-
-        return PortSender(connection, topic, uuid4().hex)
-    from redbroker.operations.dead_letters.senders import Sender
-
-    return Sender(connection, topic, uuid4().hex)
 
 
 def _is_selected(letter: Letter, selection: Selection, resent: list[OffsetRanges], outcome: Resending) -> bool:
@@ -162,16 +151,14 @@ async def _obstacle(cluster: Cluster, letter: Letter, refusal: Callable[[str], s
     if reason := refusal(origin):
         return reason
     try:
-        return "" if await cluster.topics.find(origin) else f"there is no topic {origin}"  # a producer would create it
+        return "" if await cluster.find_topic(origin) else f"there is no topic {origin}"  # a producer would create it
     except KafkaError as error:
         if error.code is not ErrorCode.TOPIC_AUTHORIZATION_FAILED:
             raise
         return str(error)
 
 
-async def _send(
-    sender: Sender | PortSender, portion: list[Letter], resent: list[OffsetRanges], outcome: Resending
-) -> None:
+async def _send(sender: Sender, portion: list[Letter], resent: list[OffsetRanges], outcome: Resending) -> None:
     """Send a portion and store which letters were sent. Skip a letter that its topic rejects; raise other failures."""
     failures: list[KafkaError] = []
     sent: list[tuple[int, int]] = []
@@ -213,7 +200,7 @@ async def _uninterrupted(work: Coroutine[Any, Any, None]) -> None:
 
 
 @asynccontextmanager
-async def _alone(sender: Sender | PortSender, topic: Topic) -> AsyncIterator[None]:
+async def _alone(sender: Sender) -> AsyncIterator[None]:
     """Hold the lease to resend the letters of a topic, and renew it."""
 
     async def renew() -> None:
@@ -224,7 +211,7 @@ async def _alone(sender: Sender | PortSender, topic: Topic) -> AsyncIterator[Non
 
     if wait_ms := await sender.lease():
         raise BusyError(
-            f"Another process resends letters of {topic.name}; fix: wait until it ends."
+            f"Another process resends letters of {sender.topic.name}; fix: wait until it ends."
             f" If it was killed, repeat this in {wait_ms / 1_000:.0f} s."
         )
     renewal = asyncio.create_task(renew())

@@ -7,6 +7,7 @@ import re
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.admin.counts import records_between
+from redbroker.admin.over_redis import OverRedis
 from redbroker.app.retries import history_of
 from redbroker.base.errors import raised
 from redbroker.base.types import TopicPartition, portions
@@ -60,7 +61,7 @@ async def _waiting(engine: Engine, topic: Topic) -> Waiting | None:
     committed = await engine.offsets.fetch(group, [TopicPartition(topic.name, number) for number in numbers])
     firsts = {at.partition: first_unread(offset, bounds[at.partition]) for at, offset in committed.items()}
     until = {number: bounds[number].high_watermark for number in firsts}
-    count = sum((await records_between(engine, topic, firsts, until)).values())
+    count = sum((await records_between(OverRedis(engine), topic, firsts, until)).values())
     if not count:
         return None
     unread = [number for number, first in firsts.items() if first < bounds[number].high_watermark]
@@ -72,5 +73,5 @@ async def _waiting(engine: Engine, topic: Topic) -> Waiting | None:
 
 async def _history(engine: Engine, topic: Topic, partition: int, offset: int, step: Literal[1, -1]) -> History | None:
     """The history of the record at an offset, or of the next one. None if it cannot be read."""
-    record = await nearest_record(engine, topic, partition, offset, step)
+    record = await nearest_record(OverRedis(engine), topic, partition, offset, step)
     return history_of(ConsumerRecord(topic.name, partition, *record)) if record else None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
+from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.topics import bounds_of
 from redbroker.base.errors import KafkaError
 from redbroker.engine.keys import MetaKeys
@@ -112,7 +113,7 @@ async def check_copies(engine: Engine, topics: Iterable[Topic]) -> list[Finding]
     """Find topics whose records should be in the bucket already."""
     found = []
     for topic in topics:
-        await bounds_of(engine, topic)  # opens logs that were never used
+        await bounds_of(OverRedis(engine), topic)  # opens logs that were never used
         wanted = [(topic, number) for number in range(topic.partitions)]
         states = await tier_status(engine.storage, engine.settings, wanted)
         late = [overdue(state, topic, engine.settings) for state in states if not isinstance(state, KafkaError)]

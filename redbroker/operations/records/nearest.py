@@ -26,7 +26,7 @@ async def nearest_record(
     One batch that cannot be decoded must not hide the records of other topics, so its error is not raised.
     """
     for _ in range(MARKERS_SKIPPED_MAX):
-        [result] = await cluster.log.read([Read(topic, partition, offset, 1)], max_bytes=1)
+        [result] = await cluster.read([Read(topic, partition, offset, 1)], max_bytes=1)
         if not isinstance(result, ReadResult) or not result.batches:
             return None
         stored = result.batches[0]

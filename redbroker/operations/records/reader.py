@@ -41,16 +41,16 @@ async def log_ends(
 
     Consumers read only up to the high watermark. Under load, it reaches the log end offset a moment later.
     """
-    wanted = [(topic, partition) for partition in partitions]
-    bounds = [raised(bound) for bound in await cluster.log.bounds(wanted)]
+    wanted = list(partitions)
+    bounds = [raised(bound) for bound in await cluster.bounds(topic, wanted)]
     ends = [bound.log_end_offset for bound in bounds]
     deadline_s = time.monotonic() + wait_s
     while hidden := sum(max(0, end - bound.high_watermark) for end, bound in zip(ends, bounds, strict=True)):
         if time.monotonic() > deadline_s:
             break
         await asyncio.sleep(RETRY_S)
-        bounds = [raised(bound) for bound in await cluster.log.bounds(wanted)]
-    return {partition: end for (_, partition), end in zip(wanted, ends, strict=True)}, hidden
+        bounds = [raised(bound) for bound in await cluster.bounds(topic, wanted)]
+    return dict(zip(wanted, ends, strict=True)), hidden
 
 
 class Found(NamedTuple):
@@ -95,7 +95,7 @@ class Reader:
         reads = [Read(self.topic, index, self.next[index], READ_BYTES, committed=True) for index in wanted]
         read_now: list[tuple[Read, ReadResult]] = []
         found: list[Found] = []
-        for read, result in zip(reads, await self.cluster.log.read(reads, max_bytes=READ_BYTES), strict=True):
+        for read, result in zip(reads, await self.cluster.read(reads, max_bytes=READ_BYTES), strict=True):
             index = read.partition
             if isinstance(result, ReadResult):
                 read_now.append((read, result))
@@ -114,7 +114,7 @@ class Reader:
                     self.unstable += max(0, min(self.ends[index], result.high_watermark) - self.next[index])
                     self.ends[index] = self.next[index]
             elif result.code == ErrorCode.OFFSET_OUT_OF_RANGE:  # retention deleted these records meanwhile
-                (bound,) = await self.cluster.log.bounds([(self.topic, index)])
+                (bound,) = await self.cluster.bounds(self.topic, [index])
                 self.next[index] = raised(bound).log_start_offset
             elif not result.retriable or self._failed_for_s(index) > self.timeout_s:
                 raise result
@@ -122,7 +122,7 @@ class Reader:
         first = next(iter(self.next))
         self.next[first] = self.next.pop(first)
         if not found and self.ends is None and len(read_now) == len(reads):
-            await self.cluster.log.wait(read_now, 1, WAIT_S)
+            await self.cluster.wait(read_now, WAIT_S)
         elif not found and self.failed_since_s:
             await asyncio.sleep(RETRY_S)
         return found

@@ -10,7 +10,7 @@ import pytest
 
 from redbroker.admin.remote import channel, connection, login
 from redbroker.admin.remote.producer import PortProducer
-from redbroker.admin.remote.through_port import Port
+from redbroker.admin.remote.through_port import ThroughPort
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.quotas import overdrawn
 from redbroker.settings.config import Settings
@@ -198,7 +198,7 @@ def test_quotas_slow_a_command_down(teams: Teams, monkeypatch: pytest.MonkeyPatc
 
     async def limited(self: channel.Channel, name: str, /, **fields: Any) -> Any:
         """Returns the worker's own responses to a client above its quota, which would need a minute to get."""
-        api = channel._api(name)
+        api = channel.table(name)
         if name not in ("produce", "create_topics") or name in rejected:
             return await ask(self, name, **fields)
         rejected.add(name)
@@ -217,8 +217,8 @@ async def test_another_worker_continues_if_one_hangs_or_is_killed(
     assert connection.RESPONSE_S < connection.RETRY_S
     with WorkerProcess(valkey.url) as first, WorkerProcess(valkey.url) as second:
         addresses = ",".join(f"127.0.0.1:{each.wait_ready()}" for each in (first, second))
-        async with Port.open(Settings(bootstrap_server=addresses), str) as port:
-            topic, producer = await port.topics.ensure("orders"), PortProducer(port)
+        async with ThroughPort.open(Settings(bootstrap_server=addresses), str) as port:
+            topic, producer = await port.ensure_topic("orders"), PortProducer(port)
             await producer.send("orders", b"before", key=b"k", headers=())
             monkeypatch.setattr(connection, "RESPONSE_S", 1.0)
             first.process.send_signal(signal.SIGSTOP)
@@ -228,7 +228,7 @@ async def test_another_worker_continues_if_one_hangs_or_is_killed(
                 first.process.send_signal(signal.SIGCONT)  # now it appends its copy of the batch
             second.process.kill()
             await producer.send("orders", b"killed", key=b"k", headers=())
-            bounds = await port.log.bounds([(topic, number) for number in range(topic.partitions)])
+            bounds = await port.bounds(topic, range(topic.partitions))
     assert sum(each.high_watermark for each in bounds if not isinstance(each, KafkaError)) == 3
 
 
@@ -236,8 +236,8 @@ async def test_one_holder_marks_letters_and_only_those_that_exist(teams: Teams) 
     settings = Settings(
         bootstrap_server=f"sasl_plaintext://{teams.servers.addresses['sasl_plaintext']}", kafka_username="alice"
     )
-    async with Port.open(settings, lambda: "alice-secret") as port:
-        await port.topics.ensure("a.marked")
+    async with ThroughPort.open(settings, lambda: "alice-secret") as port:
+        await port.ensure_topic("a.marked")
         producer = PortProducer(port)
         producer.send_nowait("a.marked", b"v", key=None, headers=(), partition=1)
         await producer.flush()

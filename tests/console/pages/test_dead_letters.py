@@ -10,11 +10,13 @@ from types import SimpleNamespace
 from typing import Any
 
 from redbroker import Admin, Connection, Producer, RedBroker, Retry
+from redbroker.admin.over_redis import OverRedis
 from redbroker.console.pages.dead_letters import offsets_of, offsets_text
 from redbroker.engine.log.log import Append
 from redbroker.operations.dead_letters.letters import cause_kind, recent, span_of
 from redbroker.operations.dead_letters.resending import BusyError, Selection, resend
 from redbroker.operations.dead_letters.retries import waiting_retries
+from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.records.reader import Reader
 from redbroker.security.acls import Operation, ResourceType
 from redbroker.wire.records import Record, build_batch
@@ -46,7 +48,7 @@ async def orders(connection: Connection) -> list[tuple[bytes, dict[str, Any]]]:
     """The values and headers in `orders`."""
     topic = connection.engine.topics.all()["orders"]
     found = []
-    reader = Reader(connection.engine, topic, *await span_of(connection.engine, topic, ()))
+    reader = Reader(OverRedis(connection.engine), topic, *await span_of(OverRedis(connection.engine), topic, ()))
     while not reader.done:
         found += [(bytes(record.value or b""), dict(record.headers)) for _, record in await reader.more()]
     return found
@@ -141,8 +143,8 @@ def test_the_newest_letters_of_many_are_read_in_their_order(site: Site) -> None:
     async def work(connection: Connection) -> None:
         await fill(connection, 200)
         topic = connection.engine.topics.all()["orders.dlq"]
-        _, ends = await span_of(connection.engine, topic, ())
-        found = await recent(connection.engine, topic, ends, 150, 10)
+        _, ends = await span_of(OverRedis(connection.engine), topic, ())
+        found = await recent(OverRedis(connection.engine), topic, ends, 150, 10)
         assert [each.history.offset for each in found.letters] == list(range(199, 49, -1))
         assert found.ends_after(100) == {0: 50, 1: 50}
         assert found.ends_after(150) == {0: 25, 1: 25}
@@ -185,11 +187,11 @@ def test_two_processes_do_not_resend_at_the_same_time(site: Site) -> None:
         await fill(connection)
         topic = connection.engine.topics.all()["orders.dlq"]
         results = await asyncio.gather(
-            *(resend(connection, topic, Selection()) for _ in range(2)), return_exceptions=True
+            *(resend(RedisSender(connection, topic), Selection()) for _ in range(2)), return_exceptions=True
         )
         assert sorted(type(each) for each in results if isinstance(each, Exception)) == [BusyError]
         assert len(await orders(connection)) == 8
-        assert (await resend(connection, topic, Selection())).sent.total() == 0
+        assert (await resend(RedisSender(connection, topic), Selection())).sent.total() == 0
 
     site.run(work)
 

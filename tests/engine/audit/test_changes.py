@@ -48,11 +48,11 @@ CHANGES = {
     "topic add-partitions orders --to 2": ["add partitions orders 2"],
     "topic config orders --set retention.ms=1d": ["change configs orders retention.ms=86400000 "],
     "topic copy orders again": ["create topic again 2"],
-    "topic trim orders --before end --partition 0 --yes": ["delete messages orders orders:0=0"],
+    "topic trim orders --before end --partition 0 --yes": ["delete messages orders orders:0=0 0"],
     "produce new --file LINES": ["create topic new 4"],
     "config --set log.retention.ms=2d": ["change configs log.retention.ms=172800000 "],
     "cluster config --set num_partitions=3": ["change configs num.partitions=3 "],
-    "group seek billing --topic orders --to start --yes": ["move offsets billing orders:0=0 orders:1=0"],
+    "group seek billing --topic orders --to start --yes": ["move offsets billing 2 orders:0=0 orders:1=0"],
     "group delete billing --yes": ["delete group billing"],
     "transaction abort shop --yes": ["abort transaction shop"],
     "topic delete orders --yes": ["delete topic orders"],
@@ -102,7 +102,7 @@ def test_apps_leave_notes_too(valkey: Server) -> None:
 
     asyncio.run(work())
     assert noted(valkey) == [
-        "create topic orders 1", "move offsets billing orders:0=0", "delete messages orders orders:0=0",
+        "create topic orders 1", "move offsets billing 1 orders:0=0", "delete messages orders orders:0=0 0",
         "delete group billing", "delete topic orders",
     ]  # fmt: skip
 
@@ -122,7 +122,7 @@ def test_a_topic_has_its_note_although_the_app_is_interrupted(valkey: Server, mo
                 await admin.create_topic("orders", 1)
 
     asyncio.run(work())
-    assert noted(valkey) == ["create topic ledger 1", "move offsets billing ledger:0=0", "create topic orders 1"]
+    assert noted(valkey) == ["create topic ledger 1", "move offsets billing 1 ledger:0=0", "create topic orders 1"]
 
 
 def test_a_change_whose_reply_is_lost_has_a_note(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -153,7 +153,7 @@ def test_a_change_whose_reply_is_lost_has_a_note(valkey: Server, monkeypatch: py
 
     asyncio.run(work())
     assert noted(valkey)[2:] == [
-        "delete messages orders orders:0 no reply", "move offsets billing orders:0=0 no reply",
+        "delete messages orders orders:0 no reply", "move offsets billing 1 orders:0=0 no reply",
         "delete group billing no reply",
     ]  # fmt: skip
 

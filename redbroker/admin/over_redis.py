@@ -1,0 +1,224 @@
+"""A cluster for a process with the password of Redis. Each change is made here, and gets its audit line here."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from redbroker.admin.caller import Caller, ThisProcess
+from redbroker.admin.cluster import Cluster, MovedMeanwhileError
+from redbroker.admin.lookups import topic_named
+from redbroker.admin.reports import Question
+from redbroker.admin.reports.applications import applications_of
+from redbroker.admin.reports.index import REPORTS
+from redbroker.admin.reports.topics import records_in_ranges
+from redbroker.admin.reports.transactions import finish
+from redbroker.admin.security import StoredSecurity
+from redbroker.base.errors import KafkaError, raised
+from redbroker.base.types import TopicPartition, portions
+from redbroker.engine.audit.changes import assignments, places
+from redbroker.engine.groups.offsets import Commit
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.groups.group_list import ListedGroup
+    from redbroker.engine.log.log import Bounds, Read, ReadResult
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.settings.kafka_configs.values import ConfigValue
+
+TRIMMED_AT_ONCE = 1_000
+
+
+class OverRedis(Cluster):
+    """The default `caller` is this process."""
+
+    def __init__(self, engine: Engine, caller: Caller | None = None) -> None:
+        self.engine, self.settings = engine, engine.settings
+        self.caller = caller or ThisProcess(engine.changes)
+
+    @property
+    def security(self) -> StoredSecurity:
+        return StoredSecurity(self.engine.security, self.caller)
+
+    async def report(self, kind: str, name: str = "") -> Any:
+        return await REPORTS[kind](self.engine, Question(name))
+
+    # --- topics ---------------------------------------------------------------------------------------------------
+
+    def topics(self) -> Mapping[str, Topic]:
+        return self.engine.topics.all()
+
+    async def reload_topics(self) -> None:
+        await self.engine.topics.reload()
+
+    async def find_topic(self, name: str) -> Topic | None:
+        return await self.engine.topics.find(name)
+
+    def default_config(self, name: str) -> str:
+        return self.engine.topics.default(name)
+
+    async def create_topic(
+        self, name: str, partitions: int | None, configs: Mapping[str, ConfigValue], *, validate_only: bool = False
+    ) -> Topic:
+        count = self.settings.num_partitions if partitions in (None, -1) else partitions
+        async with self._changing_topic("create topic", name, validate_only, partitions=str(count)):
+            return await self.engine.topics.create(name, partitions, configs, validate_only=validate_only)
+
+    async def ensure_topic(self, name: str) -> Topic:
+        creating = partial(self._changing_topic, "create topic", name, partitions=str(self.settings.num_partitions))
+        return await self.engine.topics.ensure(name, creating=creating)
+
+    async def delete_topic(self, name: str) -> None:
+        async with self._changing_topic("delete topic", name):
+            await self.engine.topics.delete(name)
+
+    async def add_partitions(self, name: str, to: int, *, validate_only: bool = False) -> Topic:
+        async with self._changing_topic("add partitions", name, validate_only, partitions=str(to)):
+            return await self.engine.topics.grow(name, to, validate_only=validate_only)
+
+    async def alter_configs(
+        self, name: str, put: Mapping[str, ConfigValue], unset: Collection[str], *, validate_only: bool = False
+    ) -> Topic:
+        changes = assignments(dict.fromkeys(unset) | dict(put))
+        async with self._changing_topic("change configs", name, validate_only, **changes):
+            return await self.engine.topics.configure(name, put, unset, validate_only=validate_only)
+
+    def _changing_topic(
+        self, change: str, name: str, validate_only: bool = False, /, **details: str
+    ) -> AbstractAsyncContextManager[object]:
+        if validate_only or self.caller.has_notes:
+            return nullcontext()
+        return self.caller.changing(change, topic=name, **details)
+
+    # --- records --------------------------------------------------------------------------------------------------
+
+    def is_readable(self, name: str) -> bool:
+        return True
+
+    async def require_readable(self, name: str) -> None:
+        """Redis hides nothing."""
+
+    async def bounds(
+        self, topic: Topic, partitions: Iterable[int], *, fail_fast: bool = False
+    ) -> list[Bounds | KafkaError]:
+        return await self.engine.log.bounds([(topic, number) for number in partitions], fail_fast=fail_fast)
+
+    async def find_time(
+        self, topic: Topic, partitions: Iterable[int], time_ms: int
+    ) -> Sequence[tuple[int, ...] | KafkaError | None]:
+        return await self.engine.log.find_time([(topic, number, time_ms) for number in partitions])
+
+    async def count(self, topic: Topic, ranges: Sequence[tuple[int, int, int]]) -> list[int]:
+        return await records_in_ranges(self.engine, topic, ranges)
+
+    async def read(self, reads: Sequence[Read], *, max_bytes: int) -> list[ReadResult | KafkaError]:
+        return await self.engine.log.read(reads, max_bytes=max_bytes)
+
+    async def wait(self, reads: Sequence[tuple[Read, ReadResult]], timeout_s: float) -> None:
+        await self.engine.log.wait(reads, 1, timeout_s)
+
+    async def delete_records(self, topic: Topic, before: Mapping[int, int]) -> list[int | KafkaError]:
+        bounds = zip(before, await self.bounds(topic, before), strict=True)
+        starts = {number: each.log_start_offset for number, each in bounds if not isinstance(each, KafkaError)}
+        return await self.trim([(topic, *each) for each in before.items()], starts)
+
+    async def trim(
+        self, wanted: Sequence[tuple[Topic, int, int]], starts: Mapping[int, int] | None = None
+    ) -> list[int | KafkaError]:
+        """The same for (topic, partition, offset). With the `starts` of one topic, the line says how many are gone."""
+        results = [each for some in portions(wanted, TRIMMED_AT_ONCE) for each in await self.engine.log.trim(some)]
+        trimmed, unsure = defaultdict[str, dict[TopicPartition, int]](dict), defaultdict[str, list[Any]](list)
+        for (topic, number, _), result in zip(wanted, results, strict=True):
+            if not isinstance(result, KafkaError):
+                trimmed[topic.name][TopicPartition(topic.name, number)] = result
+            elif result.may_be_done:
+                unsure[topic.name].append((f"{topic.name}:{number}", result))
+        for name, offsets in trimmed.items():
+            details = {"before": places(offsets)}
+            if starts is not None:
+                details["messages"] = str(sum(to - starts.get(at.partition, to) for at, to in offsets.items()))
+            await self.caller.changed("delete messages", failure=None, topic=name, **details)
+        for name, errors in unsure.items():
+            partitions = " ".join(place for place, _ in errors)
+            await self.caller.changed("delete messages", failure=errors[0][1], topic=name, partitions=partitions)
+        return results
+
+    # --- groups, transactions and workers -------------------------------------------------------------------------
+
+    async def groups(self, types: Collection[str] = ()) -> list[ListedGroup]:
+        return await self.engine.groups.list(types=types)
+
+    async def applications(self) -> Collection[str]:
+        return await applications_of(self.engine).all()
+
+    async def delete_groups(self, names: Sequence[str]) -> list[KafkaError | None]:
+        errors = await self.engine.groups.delete(names)
+        for name, error in zip(names, errors, strict=True):
+            await self.caller.changed("delete group", group=name, failure=error)
+        return errors
+
+    async def move_offsets(
+        self, name: str, offsets: Mapping[TopicPartition, int], planned: Mapping[TopicPartition, int | None], *,
+        share: bool,
+    ) -> None:  # fmt: skip
+        if share:
+            wanted = {(topic_named(self, at.topic), at.partition): offset for at, offset in offsets.items()}
+            for result in await self.move_share_offsets(name, wanted):
+                raised(result)
+            return
+        commits = [Commit(*at, offset) for at, offset in offsets.items()]
+        entries = await self._entries(name, offsets, planned) if planned else None
+        async with self.caller.changing("move offsets", group=name, **_moved(offsets)):
+            if entries is None:
+                for result in await self.engine.offsets.commit(name, commits):
+                    raised(result)
+            elif changed := await self.engine.offsets.move(name, commits, entries):
+                raise MovedMeanwhileError(changed)
+
+    async def _entries(
+        self, name: str, offsets: Mapping[TopicPartition, int], planned: Mapping[TopicPartition, int | None]
+    ) -> list[bytes]:
+        """The stored entries that a plan replaces."""
+        stored = {
+            field.decode(): (entry, each.offset) for field, entry, each in await self.engine.offsets.entries(name)
+        }
+        for at, to in offsets.items():
+            if stored.setdefault(str(at), (b"", -1))[1] not in (-1 if planned[at] is None else planned[at], to):
+                raise MovedMeanwhileError(at)
+        return [stored[str(at)][0] for at in offsets]
+
+    async def move_share_offsets(self, name: str, offsets: Mapping[tuple[Topic, int], int]) -> list[KafkaError | None]:
+        """Let a share group continue at an offset of each partition. It is created if necessary."""
+        async with self.caller.trying("move offsets", group=name):
+            errors = await self.engine.share_offsets.move(name, offsets)
+        moved = dict[TopicPartition, int]()
+        for ((topic, number), offset), error in zip(offsets.items(), errors, strict=True):
+            place = {TopicPartition(topic.name, number): offset}
+            if error:
+                await self.caller.changed("move offsets", group=name, failure=error, **_moved(place))
+            else:
+                moved |= place
+        if moved:
+            await self.caller.changed("move offsets", group=name, failure=None, **_moved(moved))
+        return errors
+
+    async def abort_transaction(self, transactional_id: str, number: int) -> bool:
+        async with self.caller.changing("abort transaction", transactional_id=transactional_id) as logged:
+            if not (aborted := await self.engine.transactions.abort(transactional_id, number)):
+                logged.clear()
+        await finish(self.engine, transactional_id)
+        return aborted
+
+    async def forget_worker(self, address: str) -> bool:
+        """Expect a missing worker no longer. False if it is not missing."""
+        async with self.caller.changing("forget worker", worker=address) as logged:
+            if not (forgotten := await self.engine.workers.forget(address)):
+                logged.clear()
+        return forgotten
+
+
+def _moved(offsets: Mapping[TopicPartition, int]) -> dict[str, str]:
+    return {"partitions": str(len(offsets)), "offsets": places(offsets)}
