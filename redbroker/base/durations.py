@@ -39,12 +39,9 @@ class DurationError(TypeError, ValueError):
 def in_ms(name: str, duration: Duration, *, least_ms: int = 0, most_ms: int = MAX_MS) -> int:
     """Return the argument `name` in whole ms.
 
-    A number or timedelta below 1 ms can become 0: programs compute them, as in `delay=due - now`.
+    Less than 1 ms can become 0: programs compute durations, as in `delay=due - now`.
     """
-    ms = _checked_ms(name, duration, "seconds", least_ms, most_ms)
-    if isinstance(duration, str) and ms and not round(ms):
-        raise _wrong(name, duration, TOO_FINE)
-    return round(ms)
+    return round(_checked_ms(name, duration, "seconds", least_ms, most_ms))
 
 
 def span_ms(name: str, span: Span, *, least_ms: int = 0) -> int:
@@ -57,6 +54,7 @@ def span_ms(name: str, span: Span, *, least_ms: int = 0) -> int:
 
 def in_seconds(name: str, duration: Duration, *, above_zero: bool = False) -> float:
     """Return the argument `name` in seconds. A number stays as it is; `math.inf` is no limit."""
+    duration = int(duration) if isinstance(duration, bool) else duration  # as in `drain_s=waits and 10`
     ms = _checked_ms(name, duration, "seconds", 0, LONGEST_MS if isinstance(duration, str) else math.inf)
     if above_zero and not ms:
         raise _wrong(name, duration, "expected more than 0")
@@ -70,6 +68,7 @@ def time_limit_s(timeout_s: Duration | None) -> float | None:
 
 def time_left_s(name: str, duration: Duration) -> float:
     """Return how many seconds a call waits. A negative number or timedelta is a deadline that has passed: 0."""
+    duration = int(duration) if isinstance(duration, bool) else duration
     unit = "milliseconds" if name.endswith("_ms") else "seconds"
     limits = (0, LONGEST_MS) if isinstance(duration, str) else (-math.inf, math.inf)
     ms = _checked_ms(name, duration, unit, *limits)
@@ -81,7 +80,7 @@ def in_unit(value: Any, unit: str, *, whole_ms: bool = True) -> Any:
 
     A number stays as it is, also in a text: the setting checks it.
     """
-    if not isinstance(value, Span | bool) or is_bare_number(value):
+    if not isinstance(value, Span) or is_bare_number(value):
         return value
     ms = _ms(value, unit, 0, math.inf)
     if whole_ms and ms and not (ms := round(ms)):

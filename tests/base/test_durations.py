@@ -40,7 +40,7 @@ from tests.support.type_checker import mypy_report
 
 SECONDS = 42
 SPANS = ("42s", "0.7m", "42000 ms", timedelta(seconds=SECONDS))
-WRONG = (True, math.nan, "42", "soon", "1M", "-1s", "9" * 18 + "w", b"42s")
+WRONG = (math.nan, "42", "soon", "1M", "-1s", "9" * 18 + "w", b"42s")
 TIMED = re.compile(r"\b(float|timedelta|Duration|Span)\b")
 UNIT = re.compile(r"(^|[_.])(ms|s|seconds|minutes|hours)($|[_.])")
 NO_DURATIONS = {
@@ -376,7 +376,7 @@ def test_a_setting_has_the_same_value_however_it_is_written(client: str) -> None
                 config, settings = configure(model, None, *given)
                 assert getattr(config if ours in model.model_fields else settings, ours) == number, (name, duration)
         too_fine = () if ours == "linger_ms" else ("0.4ms", timedelta(microseconds=400))
-        for duration in (True, math.nan, "soon", "1M", "-1s", -1, timedelta(seconds=-1), *too_fine):
+        for duration in (math.nan, "soon", "1M", "-1s", -1, timedelta(seconds=-1), *too_fine):
             with pytest.raises(SettingsError, match=re.escape(f"{ours} = {duration!r} is wrong: ")):
                 configure(model, None, None, {name: duration})
 
@@ -469,7 +469,7 @@ def test_type_checkers_accept_texts_and_timedeltas(checker: str, tmp_path: Path)
         (lambda: TryAgain(None), "delay = None is wrong: expected a time"),
         (lambda: TryAgain(-1), 'delay = -1 is wrong: the minimum is "0s".'),
         (lambda: TryAgain(math.inf), 'delay = inf is wrong: the maximum is "36500d".'),
-        (lambda: TryAgain("0.4ms"), "delay = '0.4ms' is wrong: it would count as 0"),
+        (lambda: TryAgain(True), "delay = True is wrong: expected a time with a unit"),
         (lambda: Retry(backoff_s=timedelta(seconds=-1)), 'is wrong: the minimum is "0s".'),
         (lambda: worker(timeout_s="0s"), "timeout_s = '0s' is wrong: expected more than 0."),
         (lambda: subscription(stuck_after_s=timedelta()), "is wrong: expected more than 0."),
@@ -498,3 +498,8 @@ def test_computed_durations_need_no_check_by_the_program() -> None:
 def test_streams_take_long_times_exactly() -> None:
     for duration in (timedelta(days=400_000, milliseconds=1), "400000d1ms"):
         assert session(duration).gap_ms == 400_000 * 86_400_000 + 1
+
+
+def test_what_0_7_0_took_as_a_number_still_is_one() -> None:
+    assert (Retry(backoff_s=False).backoff_s, TryAgain("0.4ms").delay_ms) == (0, 0)
+    assert Producer(linger_ms=False).config.linger_ms == 0
