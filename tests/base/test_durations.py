@@ -502,4 +502,4 @@ def test_streams_take_long_times_exactly() -> None:
 
 def test_what_0_7_0_took_as_a_number_still_is_one() -> None:
     assert (Retry(backoff_s=False).backoff_s, TryAgain("0.4ms").delay_ms) == (0, 0)
-    assert Producer(linger_ms=False).config.linger_ms == 0
+    assert redbroker.Producer(linger_ms=False).config.linger_ms == 0
