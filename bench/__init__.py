@@ -1,15 +1,17 @@
-"""Benchmarks that compare RedBroker with other brokers, in the same run and with the same client.
+"""Benchmarks that compare RedBroker with other brokers and libraries, in the same run.
 
-`python -m bench` (or `make bench`) runs all of them. docs/benchmarks.md explains the results.
+`python -m bench` (or `make bench`) runs all of them. docs/benchmarks.md explains the results. A benchmark is here
+because the manual has its figure.
 
-    measures.py   the measures: names, units, targets
-    servers.py    starts and stops servers, each on a free port
-    contenders.py the compared brokers: tansu, Apache Kafka, and RedBroker with each storage
-    secure.py     workers that differ only in their security
-    clients/      load generators: each runs in its own process and prints a JSON object
-    workloads.py  runs clients with a new contender
-    harness.py    runs all workloads in rounds, and computes the statistics
-    report.py     writes the table on the terminal, the JSON file, and the table in docs/benchmarks.md
+    measures.py      the measures: names, units, targets
+    servers.py       starts and stops servers, each on a free port
+    contenders.py    what is compared; kafka.py and libraries.py have more
+    clients/         load generators: each runs in its own process and prints a JSON object
+    workloads/       run clients with a new contender
+    growth/          the workloads of the table of growth
+    harness.py       runs all workloads in rounds, and computes the statistics
+    report.py        writes the table on the terminal and the JSON file; page.py writes docs/benchmarks.md
+    scale/           simulates the large clusters of docs/operating.md
 
 The benchmarks are not installed with the package. Of RedBroker, they import only what they measure.
 """

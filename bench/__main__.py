@@ -2,7 +2,7 @@
 
 A full run writes bench/results/<date>-<machine>.json and the table in docs/benchmarks.md. With `--quick` or `--only`,
 results are only printed, unless `--output` is set. `--docs` then adds them to the documentation, if the file is in
-bench/results. The exit code is 1 if a target was missed or a measurement failed.
+bench/results. The exit code is 1 if a row of growth is over its limit, or a measurement failed.
 """
 
 from __future__ import annotations
@@ -19,18 +19,16 @@ from typing import Any, cast
 from rich.console import Console
 
 from bench import harness, machine, page, report
-from bench.contenders import BASELINE, Contender, all_contenders
+from bench.contenders import BASELINE, Contender, Copies, Dev, Tansu, Voters, Worker
 from bench.kafka import KAFKA, Kafka
-from bench.libraries import libraries
+from bench.libraries import Celery, Quix
 from bench.runs import FULL, QUICK, Workload
 from bench.workloads import WORKLOADS
 
 
 def parse(arguments: list[str]) -> argparse.Namespace:
     """Parse the command line."""
-    parser = argparse.ArgumentParser(
-        prog="python -m bench", description="Compares RedBroker with Apache Kafka and tansu."
-    )
+    parser = argparse.ArgumentParser(prog="python -m bench", description="Compares RedBroker with Apache Kafka.")
     parser.add_argument("--quick", action="store_true", help="one round, small sizes, fewer rows and contenders")
     parser.add_argument("--only", action="append", default=[], metavar="NAME", help="only these workloads or measures")
     parser.add_argument("--contender", action="append", default=[], metavar="NAME", help="only these")
@@ -48,7 +46,8 @@ def main(arguments: list[str]) -> int:
         page.write()
         return 0
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # this also stops the servers
-    contenders = [each for each in (*all_contenders(), Kafka(), *libraries()) if each.available()]
+    known = Tansu(), Worker(), Dev(), Copies(), Voters(), Kafka(), Quix(), Celery()
+    contenders = [each for each in known if each.available()]
     if options.contender:
         contenders = [c for c in contenders if c.name in options.contender]
     elif options.quick:

@@ -1,8 +1,6 @@
 """Builds the Kafka requests of the raw clients. They do not use RedBroker's codec, so that the load never changes.
 
-Formats: Kafka protocol guide (ApiVersions v0, Produce v10 and v12, Fetch v16, InitProducerId v4, EndTxn
-v5) and KIP-98 (record
-batch v2).
+Formats: Kafka protocol guide (ApiVersions v0, Produce v10, Fetch v16) and KIP-98 (record batch v2).
 """
 
 from __future__ import annotations
@@ -14,7 +12,6 @@ import time
 from fastcrc.crc32 import iscsi
 
 CLIENT_ID = b"bench"
-TRANSACTIONAL = 1 << 4
 
 
 def frame(payload: bytes) -> bytes:
@@ -42,21 +39,14 @@ def varint(value: int) -> bytes:
     return unsigned_varint(value << 1 if value >= 0 else (-value << 1) - 1)
 
 
-def one_record_batch(value: bytes) -> bytes:
-    """An uncompressed record batch v2 with one record without a key."""
-    return record_batch(value, 1)
-
-
-def record_batch(value: bytes, records: int, producer_id: int = -1, epoch: int = -1) -> bytes:
-    """An uncompressed record batch v2 with equal records without keys. With a producer id, it is transactional."""
+def record_batch(value: bytes, records: int) -> bytes:
+    """An uncompressed record batch v2 with equal records without keys."""
     now_ms = int(time.time() * 1000)
     content = b""
     for number in range(records):
         body = b"\x00" + varint(0) + varint(number) + varint(-1) + varint(len(value)) + value + varint(0)
         content += varint(len(body)) + body
-    attributes, sequence = (TRANSACTIONAL, 0) if producer_id >= 0 else (0, -1)
-    head = (attributes, records - 1, now_ms, now_ms, producer_id, epoch, sequence, records)
-    covered = struct.pack(">hiqqqhii", *head) + content
+    covered = struct.pack(">hiqqqhii", 0, records - 1, now_ms, now_ms, -1, -1, -1, records) + content
     tail = struct.pack(">ibI", -1, 2, iscsi(covered)) + covered
     return struct.pack(">qi", 0, len(tail)) + tail
 
@@ -71,23 +61,10 @@ def compact(value: bytes) -> bytes:
     return unsigned_varint(len(value) + 1) + value
 
 
-def produce_request(topic: str, partition: int, batch: bytes, transactional_id: bytes | None = None) -> bytes:
-    """A Produce request for one partition, with acks=all. In a transaction it is v12, which adds the partition."""
-    version, name = (10, b"\x00") if transactional_id is None else (12, compact(transactional_id))
-    data = b"\x02" + struct.pack(">i", partition) + compact(batch) + b"\x00"
-    return flexible_request(
-        0, version, name + struct.pack(">hi", -1, 30_000) + b"\x02" + compact(topic.encode()) + data + b"\x00"
-    )
-
-
-def init_producer_request(transactional_id: bytes) -> bytes:
-    """An InitProducerId v4 request."""
-    return flexible_request(22, 4, compact(transactional_id) + struct.pack(">iqh", 60_000, -1, -1))
-
-
-def commit_request(transactional_id: bytes, producer_id: int, epoch: int) -> bytes:
-    """An EndTxn v5 request."""
-    return flexible_request(26, 5, compact(transactional_id) + struct.pack(">qhb", producer_id, epoch, 1))
+def produce_request(topic: str, partition: int, batch: bytes) -> bytes:
+    """A Produce v10 request for one partition, with acks=all."""
+    data = compact(topic.encode()) + b"\x02" + struct.pack(">i", partition) + compact(batch) + b"\x00"
+    return flexible_request(0, 10, b"\x00" + struct.pack(">hi", -1, 30_000) + b"\x02" + data + b"\x00")
 
 
 def produce_error_at(topic: str) -> int:
@@ -113,18 +90,9 @@ def _receive(connection: socket.socket, size: int) -> memoryview:
 
 def fetch_request(topic_id: bytes, partition: int, offset: int) -> bytes:
     """A Fetch v16 request for one partition, with the limits of librdkafka."""
-    return fetch_of({topic_id: {partition: offset}}, wait_ms=500)
-
-
-def fetch_of(offsets: dict[bytes, dict[int, int]], session: int = 0, epoch: int = -1, wait_ms: int = 10_000) -> bytes:
-    """The same for the offsets of several partitions, by topic id."""
-    body = struct.pack(">iiibii", wait_ms, 1, 50 << 20, 0, session, epoch) + unsigned_varint(len(offsets) + 1)
-    for topic_id, partitions in offsets.items():
-        body += topic_id + unsigned_varint(len(partitions) + 1)
-        for partition, offset in partitions.items():
-            body += struct.pack(">iiqiqib", partition, -1, offset, -1, -1, 1 << 20, 0)
-        body += b"\x00"
-    return flexible_request(1, 16, body + b"\x01\x01")
+    limits = struct.pack(">iiibii", 500, 1, 50 << 20, 0, 0, -1)
+    wanted = struct.pack(">iiqiqib", partition, -1, offset, -1, -1, 1 << 20, 0)
+    return flexible_request(1, 16, limits + b"\x02" + topic_id + b"\x02" + wanted + b"\x00\x01\x01")
 
 
 def fetched(answer: memoryview, offset: int) -> tuple[int, int]:

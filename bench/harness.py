@@ -88,7 +88,7 @@ def measure(
 ) -> list[Failure]:
     """Run a workload, and add its results. A failed measurement is returned, and does not stop the others."""
     failures: list[Failure] = []
-    able = [c for c in contenders if (c.name in workload.contenders if workload.contenders else not c.apart)]
+    able = [c for c in contenders if c.name in workload.contenders]
     for contender in able:
         if contender.warms_up and workload.warm:
             warm_up(workload, contender, sizes, progress)

@@ -35,13 +35,12 @@ class Sizes:
     serial_records: int
     paced_records: int
     window_seconds: float
-    compacted_records: int
     orders: int
     warm_up_seconds: float
 
 
-FULL = Sizes(400_000, 1_000_000, 3_000, 600, 2.0, 1_000_000, 200_000, 20.0)
-QUICK = Sizes(150_000, 500_000, 1_000, 200, 1.0, 50_000, 100_000, 5.0)
+FULL = Sizes(400_000, 1_000_000, 3_000, 600, 2.0, 200_000, 20.0)
+QUICK = Sizes(150_000, 500_000, 1_000, 200, 1.0, 100_000, 5.0)
 
 Samples = dict[str, Sample]
 
@@ -57,6 +56,8 @@ def run_client(name: str, running: Running, **arguments: Any) -> tuple[dict[str,
     if done.returncode:
         raise ClientError(f"{name}: {done.stderr.strip()[-1500:]}")
     answer: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
+    if "served" not in answer:
+        return answer, {}
     after = running.cpu()
     servers = {role: (after[role] - before[role]) / answer["served"] * 1e6 for role in after}
     return answer, {"client": answer["cpu_us"], **servers}
@@ -64,7 +65,7 @@ def run_client(name: str, running: Running, **arguments: Any) -> tuple[dict[str,
 
 @dataclass(frozen=True)
 class Workload:
-    """A function, its measures, and its contenders (empty: all).
+    """A function, its measures, and its contenders.
 
     warm: contenders that need it warm up before
     once: only one round, and none with --quick, because the function itself compares or takes long
@@ -72,7 +73,7 @@ class Workload:
 
     run: Callable[[Contender, Sizes], Samples]
     measures: Sequence[str]
-    contenders: Sequence[str] = ()
+    contenders: Sequence[str] = ("valkey",)
     warm: bool = True
     once: bool = False
 

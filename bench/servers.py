@@ -8,10 +8,11 @@ from __future__ import annotations
 import os
 import shutil
 import socket
+import ssl
 import subprocess
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from bench.frames import api_versions_request
@@ -32,37 +33,32 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def ask_api_versions(port: int, timeout_seconds: float) -> bool:
+def ask(port: int, request: bytes, tls: ssl.SSLContext | None = None) -> bytes:
+    """The beginning of the response of the server at `port`; empty if there is none within a second."""
+    try:
+        with (
+            socket.create_connection(("127.0.0.1", port), 1.0) as plain,
+            tls.wrap_socket(plain, server_hostname="127.0.0.1") if tls else plain as connection,
+        ):
+            connection.sendall(request)
+            return connection.recv(4096)
+    except OSError:
+        return b""
+
+
+def ask_api_versions(port: int, tls: ssl.SSLContext | None = None) -> bool:
     """Whether the broker at `port` responds to an ApiVersions request."""
-    try:
-        with socket.create_connection(("127.0.0.1", port), timeout_seconds) as connection:
-            connection.settimeout(timeout_seconds)
-            connection.sendall(api_versions_request())
-            return len(connection.recv(4)) == 4
-    except OSError:
-        return False
+    return bool(ask(port, api_versions_request(), tls))
 
 
-def ask_ping(port: int, timeout_seconds: float) -> bool:
+def ask_ping(port: int) -> bool:
     """Whether the Redis server at `port` replies to PING."""
-    try:
-        with socket.create_connection(("127.0.0.1", port), timeout_seconds) as connection:
-            connection.settimeout(timeout_seconds)
-            connection.sendall(b"PING\r\n")
-            return connection.recv(7) == b"+PONG\r\n"
-    except OSError:
-        return False
+    return ask(port, b"PING\r\n") == b"+PONG\r\n"
 
 
-def ask_in_sync(port: int, timeout_seconds: float) -> bool:
+def ask_in_sync(port: int) -> bool:
     """Whether the Redis server at `port` has an in-sync replica."""
-    try:
-        with socket.create_connection(("127.0.0.1", port), timeout_seconds) as connection:
-            connection.settimeout(timeout_seconds)
-            connection.sendall(b"INFO replication\r\n")
-            return b"state=online" in connection.recv(4096)
-    except OSError:
-        return False
+    return b"state=online" in ask(port, b"INFO replication\r\n")
 
 
 class Server:
@@ -89,11 +85,10 @@ class Server:
     def pid(self) -> int:
         return self.process.pid
 
-    def wait_until(self, port: int, ask: object = ask_api_versions) -> float:
+    def wait_until(self, port: int, ready: Callable[[int], bool] = ask_api_versions) -> float:
         """Wait for the first response at `port`. Returns the seconds since the start."""
-        assert callable(ask)
         while time.perf_counter() - self.started < START_SECONDS_MAX:
-            if ask(port, 1.0):
+            if ready(port):
                 return time.perf_counter() - self.started
             if self.process.poll() is not None:
                 raise ServerError(f"{self.command[0]} ended with {self.process.returncode}: {self.last_lines()}")

@@ -10,7 +10,7 @@ from confluent_kafka import Consumer
 
 from examples.clients import QUIET, Producing, create_topic
 
-AT_ONCE = 20
+AT_ONCE, PER_SECOND, VALUE_BYTES = 20, 500, 16
 LAST_S = 60.0
 
 
@@ -21,19 +21,9 @@ class Load:
     after a restart, consumers read records again that were not committed. `errors` has only the fatal ones.
     """
 
-    def __init__(
-        self,
-        addresses: str,
-        topic: str,
-        partitions: int,
-        *,
-        per_second: int = 500,
-        value_bytes: int = 16,
-        configs: dict[str, str] | None = None,
-    ) -> None:
+    def __init__(self, addresses: str, topic: str, partitions: int, *, configs: dict[str, str] | None = None) -> None:
         create_topic(addresses, topic, partitions, configs)
-        self.pause_s = AT_ONCE / per_second
-        self.values = [os.urandom(value_bytes) for _ in range(97)]
+        self.values = [os.urandom(VALUE_BYTES) for _ in range(97)]
         self.producer = Producing(addresses, topic)
         self.received = self.duplicates = self.lost = 0
         self.errors: list[str] = []
@@ -79,7 +69,7 @@ class Load:
                 self.producer.send(b"%d" % (number % 97), self.values[number % 97], int(time.time() * 1000))
                 number += 1
             self.producer.wait_until_unanswered(5_000)
-            due_s = max(due_s + self.pause_s, time.monotonic() - 1)
+            due_s = max(due_s + AT_ONCE / PER_SECOND, time.monotonic() - 1)
             self._stopping.wait(max(0.0, due_s - time.monotonic()))
 
     def _consume(self) -> None:

@@ -90,11 +90,6 @@ class Prometheus:
         """The values of a query now."""
         return [float(each["value"][1]) for each in self.get("query", query=filled(query))["result"]]
 
-    def over(self, query: str, begin_s: float, end_s: float) -> list[float]:
-        """The values of a query for each second of a period."""
-        found = self.get("query_range", query=filled(query), start=begin_s, end=end_s, step=1)["result"]
-        return [float(value) for each in found for _, value in each["values"]]
-
     @property
     def url(self) -> str:
         """The server's address."""

@@ -1,13 +1,14 @@
 """Load generators. `python -m bench.clients.<name> '<JSON arguments>'` runs one, and prints a JSON object.
 
-Each runs in its own process, so that measurements do not affect each other. The JSON object contains the results,
-`cpu_us` (CPU time of the client per record, in microseconds) and `served` (all records of the run, with the warm-up).
-The CPU time of the servers is divided by `served`.
+Each runs in its own process, so that measurements do not affect each other. The JSON object contains the results.
+If CPU time matters, it also has `cpu_us` (that of the client per record, in microseconds) and `served` (all records of
+the run, with the warm-up). The CPU time of the servers is divided by `served`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import inspect
 import json
 import sys
 import time
@@ -21,9 +22,14 @@ PARTITIONS = 4
 READY_SECONDS_MAX = 15.0
 
 
-def run(client: Callable[..., dict[str, Any]]) -> None:
-    """Call `client` with the arguments of the command line, and print its result."""
-    print(json.dumps(client(**json.loads(sys.argv[1]))))
+def run(client: Callable[..., Any]) -> None:
+    """Call `client`, which may be async, with the arguments of the command line. Print its result."""
+    found = client(**json.loads(sys.argv[1]))
+    if inspect.iscoroutine(found):
+        import uvloop  # the environments of other libraries do not have it
+
+        found = uvloop.run(found)
+    print(json.dumps(found))
 
 
 def create_topic(bootstrap: str, topic: str, partitions: int = PARTITIONS, **config: Any) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from typing import Any
 
-import uvloop
 from aiokafka import AIOKafkaProducer
 
 from bench.clients import create_topic, run
@@ -18,29 +17,21 @@ BATCH_BYTES = 262_144
 LINGER_MS = 5
 
 
-async def load(bootstrap: str, records: int, record_bytes: int) -> dict[str, Any]:
+async def produce(bootstrap: str, records: int, record_bytes: int) -> dict[str, Any]:
     """Run the benchmark; see the module."""
+    create_topic(bootstrap, "bulk")
     value, warm_up = b"x" * record_bytes, max(1_000, records // 100)
     producer = AIOKafkaProducer(
         bootstrap_servers=bootstrap, acks="all", linger_ms=LINGER_MS, max_batch_size=BATCH_BYTES
     )
-    await producer.start()
-    try:
+    async with producer:
         for count in (warm_up, records):
             started, cpu = time.perf_counter(), time.process_time()
             last = [await producer.send("bulk", value) for _ in range(count)][-1]
             await producer.flush()
             await last
             seconds, cpu_s = time.perf_counter() - started, time.process_time() - cpu
-    finally:
-        await producer.stop()
     return {"records_per_s": records / seconds, "cpu_us": cpu_s / records * 1e6, "served": records + warm_up}
-
-
-def produce(bootstrap: str, **arguments: Any) -> dict[str, Any]:
-    """Run the benchmark; see the module."""
-    create_topic(bootstrap, "bulk")
-    return uvloop.run(load(bootstrap, **arguments))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Measures the time from a confluent-kafka producer to a waiting consumer, with the default fetch.wait.max.ms (500).
 
 The producer sends at a constant rate, and writes its time into each record. The consumer is a thread of the same
-process. Returns the percentiles after a warm-up.
+process. Returns the median after a warm-up.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 
 from bench.clients import PARTITIONS, create_topic, percentile, run
 
-WARM_UP = 100
+TOPIC, WARM_UP, RECORDS_PER_S = "paced", 100, 200
 STAMP = struct.Struct(">d")
 
 
@@ -31,33 +31,28 @@ def receive(consumer: Consumer, wanted: int, times_ms: list[float]) -> None:
         times_ms.append((now - STAMP.unpack_from(message.value() or b"")[0]) * 1e3)
 
 
-def end_to_end(bootstrap: str, topic: str, records: int, record_bytes: int, records_per_s: float) -> dict[str, Any]:
+def end_to_end(bootstrap: str, records: int) -> dict[str, Any]:
     """Run the benchmark; see the module."""
-    create_topic(bootstrap, topic)
+    create_topic(bootstrap, TOPIC)
     consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": "bench", "enable.auto.commit": False})
-    consumer.assign([TopicPartition(topic, partition, 0) for partition in range(PARTITIONS)])
+    consumer.assign([TopicPartition(TOPIC, partition, 0) for partition in range(PARTITIONS)])
     producer = Producer({"bootstrap.servers": bootstrap, "acks": "all", "linger.ms": 0, "socket.nagle.disable": True})
     wanted, times_ms = WARM_UP + records, list[float]()
     receiver = threading.Thread(target=receive, args=(consumer, wanted, times_ms))
     receiver.start()
-    padding, cpu, due = b"x" * (record_bytes - STAMP.size), time.process_time(), time.perf_counter()
+    padding, cpu, due = b"x" * (100 - STAMP.size), time.process_time(), time.perf_counter()
     for turn in range(wanted):
-        due += 1 / records_per_s
+        due += 1 / RECORDS_PER_S
         time.sleep(max(0.0, due - time.perf_counter()))
-        producer.produce(topic, STAMP.pack(time.perf_counter()) + padding, partition=turn & 3)
+        producer.produce(TOPIC, STAMP.pack(time.perf_counter()) + padding, partition=turn & 3)
         producer.poll(0)
     producer.flush(10)
     receiver.join(30)
     consumer.close()
     if len(times_ms) != wanted:
         raise TimeoutError(f"{len(times_ms)} of {wanted} records arrived")
-    measured = times_ms[WARM_UP:]
-    return {
-        "p50_ms": percentile(measured, 0.50),
-        "p99_ms": percentile(measured, 0.99),
-        "cpu_us": (time.process_time() - cpu) / wanted * 1e6,
-        "served": wanted,
-    }
+    cpu_us = (time.process_time() - cpu) / wanted * 1e6
+    return {"p50_ms": percentile(times_ms[WARM_UP:], 0.50), "cpu_us": cpu_us, "served": wanted}
 
 
 if __name__ == "__main__":

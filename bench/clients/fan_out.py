@@ -49,10 +49,8 @@ def fan_out(
         seen = [each for reader in readers for each in reader.result()]
     times_ms = [(now - sent[offset // records - 1]) * 1e3 for offset, now in seen if offset]
     served = consumers * batches * records
-    return {
-        "p50_ms": percentile(times_ms, 0.50), "p99_ms": percentile(times_ms, 0.99),
-        "cpu_us": (time.process_time() - cpu) / served * 1e6, "served": served,
-    }  # fmt: skip
+    cpu_us = (time.process_time() - cpu) / served * 1e6
+    return {"p99_ms": percentile(times_ms, 0.99), "cpu_us": cpu_us, "served": served}
 
 
 if __name__ == "__main__":

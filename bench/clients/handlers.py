@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import orjson
-import uvloop
 
 from bench.clients import PARTITIONS, run
 from redbroker import Producer, RedBroker
@@ -28,7 +27,7 @@ class Order:
     cents: int
 
 
-async def measure(storage: str, topic: str, count: int, batch: int | None) -> dict[str, Any]:
+async def handlers(storage: str, topic: str, count: int, batch: int | None) -> dict[str, Any]:
     """Store the orders, then handle them. The time begins with the first call."""
     async with Producer(storage, num_partitions=PARTITIONS) as producer:
         for number in range(count):
@@ -64,11 +63,6 @@ async def measure(storage: str, topic: str, count: int, batch: int | None) -> di
         await done.wait()
     (began, cpu_before), (ended, cpu_after) = times
     return {"records_per_s": count / (ended - began), "cpu_us": (cpu_after - cpu_before) / count * 1e6, "served": count}
-
-
-def handlers(**arguments: Any) -> dict[str, Any]:
-    """Run the benchmark; see the module."""
-    return uvloop.run(measure(**arguments))
 
 
 if __name__ == "__main__":

@@ -13,8 +13,6 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-import uvloop
-
 from bench.clients import run
 from redbroker import RedBroker
 
@@ -70,9 +68,8 @@ async def compare(storage: str) -> dict[str, Any]:
         took = {each: await turn(storage, f"jobs-{number}-{each}", function=each) for each in order}
         ratios.append([worker / function for worker, function in zip(took[False], took[True], strict=True)])
     handling, sending = map(statistics.median, zip(*ratios[1:], strict=True))
-    served = 2 * (TURNS + 1) * JOBS
-    return {"handling": handling, "sending": sending, "cpu_us": time.process_time() / served * 1e6, "served": served}
+    return {"handling": handling, "sending": sending}
 
 
 if __name__ == "__main__":
-    run(lambda storage: uvloop.run(compare(storage)))
+    run(compare)

@@ -19,7 +19,7 @@ from typing import Any
 from bench.clients import percentile, run
 from bench.servers import cpu_seconds
 
-WARM_UP = 200
+WARM_UP, RATE = 200, 200
 JOB_SECONDS_MAX = 120.0
 
 
@@ -46,7 +46,7 @@ class Delays:
         return [each / 1e6 for each in memoryview(self.path.read_bytes()).cast("q")[first:]]
 
 
-def jobs(storage: str, command: list[str], count: int, seconds: float, rate: int, **about: Any) -> dict[str, Any]:
+def jobs(storage: str, command: list[str], count: int, seconds: float, **about: Any) -> dict[str, Any]:
     """Run the benchmark; see the module. `command` runs the module of the library; `about` is for it."""
     with tempfile.TemporaryDirectory() as folder:
         delays = Delays(Path(folder) / "delays")
@@ -73,8 +73,8 @@ def jobs(storage: str, command: list[str], count: int, seconds: float, rate: int
             took = time.perf_counter() - began
             cpu_us = (cpu_of(worker.pid) - before) / count * 1e6
             time.sleep(0.5)
-            send(int(seconds * rate), rate)
-            delays.wait_for(WARM_UP + count + int(seconds * rate), worker)
+            send(int(seconds * RATE), RATE)
+            delays.wait_for(WARM_UP + count + int(seconds * RATE), worker)
             paced = delays.ms(WARM_UP + count)
         finally:
             os.killpg(worker.pid, signal.SIGCONT)

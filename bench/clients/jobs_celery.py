@@ -1,6 +1,6 @@
 """The same as `jobs_redbroker.py` with Celery.
 
-Jobs are acknowledged after they have run, as with RedBroker, and have no results. The pool is that of `pool`.
+Jobs are acknowledged after they have run, as with RedBroker, and have no results.
 """
 
 from __future__ import annotations
@@ -39,5 +39,5 @@ if __name__ == "__main__":
     if about["what"] == "send":
         send(about["count"], about["rate"])
     else:
-        options = ["--loglevel=ERROR", f"--pool={about['pool']}", f"--concurrency={about['concurrency']}"]
+        options = ["--loglevel=ERROR", "--pool=prefork", f"--concurrency={about['concurrency']}"]
         app.worker_main(["worker", "--without-gossip", "--without-mingle", "--without-heartbeat", *options])

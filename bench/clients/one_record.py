@@ -8,33 +8,28 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import partial
 from typing import Any, cast
 
-import uvloop
-
 from bench.clients import PARTITIONS, create_topic, run
-from bench.clients.secure import connect
-from bench.frames import one_record_batch, produce_error_at, produce_request
+from bench.frames import produce_error_at, produce_request, record_batch
 
-WARM_UP_SECONDS = 0.5
+TOPIC, CONNECTIONS, IN_FLIGHT, WARM_UP_SECONDS = "one-record", 16, 4, 0.5
 
 
 class Connection(asyncio.Protocol):
-    """Keeps `in_flight` copies of a request in flight, and counts the responses."""
+    """Keeps `IN_FLIGHT` copies of a request in flight, and counts the responses."""
 
-    writer: asyncio.StreamWriter  # it closes the connection when it is deleted
-
-    def __init__(self, request: bytes, error_at: int, in_flight: int) -> None:
+    def __init__(self, request: bytes) -> None:
         self.request = request
-        self.error_at = error_at
-        self.in_flight = in_flight
+        self.error_at = produce_error_at(TOPIC)
         self.answers = 0
         self.failure: str | None = None
         self.rest = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)  # uvloop's class is not a subclass
-        self.transport.write(self.request * self.in_flight)
+        self.transport.write(self.request * IN_FLIGHT)
 
     def connection_lost(self, error: Exception | None) -> None:
         self.failure = self.failure or f"the broker closed a connection ({error})"
@@ -57,19 +52,13 @@ class Connection(asyncio.Protocol):
             self.transport.write(self.request * answers)
 
 
-async def load(
-    port: int, topic: str, connections: int, in_flight: int, seconds: float, record_bytes: int, **config: str
-) -> dict[str, Any]:
+async def one_record(bootstrap: str, seconds: float) -> dict[str, Any]:
     """Open the connections, and count responses after a warm-up."""
-    batch = one_record_batch(b"x" * record_bytes)
-    clients = []
-    for number in range(connections):
-        request = produce_request(topic, number % PARTITIONS, batch)
-        client = Connection(request, produce_error_at(topic), in_flight)
-        _, client.writer = await connect(port, config)
-        client.writer.transport.set_protocol(client)
-        client.connection_made(client.writer.transport)
-        clients.append(client)
+    create_topic(bootstrap, TOPIC)
+    port, batch, clients = int(bootstrap.rpartition(":")[2]), record_batch(b"x" * 100, 1), []
+    for number in range(CONNECTIONS):
+        new = partial(Connection, produce_request(TOPIC, number % PARTITIONS, batch))
+        clients.append((await asyncio.get_running_loop().create_connection(new, "127.0.0.1", port))[1])
     await asyncio.sleep(WARM_UP_SECONDS)
     before, started, cpu = sum(client.answers for client in clients), time.perf_counter(), time.process_time()
     await asyncio.sleep(seconds)
@@ -81,12 +70,6 @@ async def load(
     for client in clients:
         client.transport.abort()
     return {"requests_per_s": answers / window, "cpu_us": cpu_s / answers * 1e6, "served": before + answers}
-
-
-def one_record(bootstrap: str, topic: str, **arguments: Any) -> dict[str, Any]:
-    """Run the benchmark; see the module."""
-    create_topic(bootstrap, topic, **{name: value for name, value in arguments.items() if "." in name})
-    return uvloop.run(load(int(bootstrap.rpartition(":")[2]), topic, **arguments))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The same applications with Quix Streams. It runs in the environment of `bench.rivals`."""
+"""The same applications with Quix Streams. It runs in the environment of `bench.libraries`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from quixstreams import Application
 from bench.clients.orders import WINDOW_MS
 
 
-def serve(bootstrap: str, job: str, guarantee: str, **_: Any) -> None:
+def serve(bootstrap: str, job: str, **_: Any) -> None:
     """Run until SIGTERM."""
     with tempfile.TemporaryDirectory() as folder:
         app = Application(
-            bootstrap, consumer_group="bench", auto_offset_reset="earliest", processing_guarantee=guarantee,  # type: ignore[arg-type]
+            bootstrap, consumer_group="bench", auto_offset_reset="earliest", processing_guarantee="exactly-once",
             state_dir=folder, loglevel="WARNING",
         )  # fmt: skip
         orders = app.dataframe(app.topic("orders", value_deserializer="json"))

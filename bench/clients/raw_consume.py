@@ -1,12 +1,11 @@
-"""Reads a topic again and again over raw sockets, and looks only at the headers of the batches.
+"""Reads a topic again and again over raw sockets, at a limited rate, and looks only at the headers of the batches.
 
 Each partition has its own connection and thread, with one Fetch request in flight and the limits of librdkafka. Offsets
-without gaps and the log end offsets are checked. Measures records per second.
+without gaps and the log end offsets are checked.
 """
 
 from __future__ import annotations
 
-import math
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +17,9 @@ from confluent_kafka.admin import AdminClient  # type: ignore[attr-defined]
 from bench.clients import PARTITIONS, READY_SECONDS_MAX, run
 from bench.frames import fetch_request, fetched, receive
 
+RECORDS_PER_S = 5_000
+"""Of each partition."""
+
 
 def topic_id(bootstrap: str, topic: str) -> bytes:
     """The id of a topic, as in Fetch requests."""
@@ -27,8 +29,8 @@ def topic_id(bootstrap: str, topic: str) -> bytes:
     return b"".join(half.to_bytes(8, "big", signed=half < 0) for half in halves)
 
 
-def read(port: int, topic: bytes, partition: int, seconds: float, records_per_s: float) -> tuple[int, int]:
-    """Read a partition from its beginning for some seconds. Returns how many records it has, and how many were read."""
+def read(port: int, topic: bytes, partition: int, seconds: float) -> int:
+    """Read a partition from its beginning for some seconds. Returns how many records it has."""
     with socket.create_connection(("127.0.0.1", port)) as connection:
         began = time.perf_counter()
         ends, offset, records = began + seconds, 0, 0
@@ -37,23 +39,18 @@ def read(port: int, topic: bytes, partition: int, seconds: float, records_per_s:
             end, after = fetched(receive(connection), offset)
             records += after - offset
             offset = after if after < end else 0
-            time.sleep(max(0.0, began + records / records_per_s - time.perf_counter()))
-    return end, records
+            time.sleep(max(0.0, began + records / RECORDS_PER_S - time.perf_counter()))
+    return end
 
 
-def raw_consume(
-    bootstrap: str, topic: str, records: int, seconds: float, records_per_s: float = math.inf
-) -> dict[str, Any]:
-    """Run the benchmark with a topic that has `records` records; see the module. `records_per_s` limits each thread."""
+def raw_consume(bootstrap: str, topic: str, records: int, seconds: float) -> dict[str, Any]:
+    """Run the load with a topic that has `records` records; see the module."""
     port, id_ = int(bootstrap.rpartition(":")[2]), topic_id(bootstrap, topic)
-    began, cpu = time.perf_counter(), time.process_time()
     with ThreadPoolExecutor(PARTITIONS) as pool:
-        found = list(pool.map(lambda partition: read(port, id_, partition, seconds, records_per_s), range(PARTITIONS)))
-    window, cpu_s = time.perf_counter() - began, time.process_time() - cpu
-    if sum(end for end, _ in found) != records:
-        raise RuntimeError(f"the topic has {sum(end for end, _ in found)} of {records} records")
-    served = sum(read for _, read in found)
-    return {"records_per_s": served / window, "cpu_us": cpu_s / served * 1e6, "served": served}
+        found = sum(pool.map(lambda partition: read(port, id_, partition, seconds), range(PARTITIONS)))
+    if found != records:
+        raise RuntimeError(f"the topic has {found} of {records} records")
+    return {}
 
 
 if __name__ == "__main__":

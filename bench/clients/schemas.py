@@ -7,8 +7,6 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-import uvloop
-
 from bench.clients import PARTITIONS, run
 from redbroker import Avro, RedBroker
 
@@ -29,45 +27,32 @@ class Order:
     paid: bool
 
 
-def now() -> tuple[float, float]:
-    """The time, and the CPU time of this process."""
-    return time.perf_counter(), time.process_time()
-
-
-async def measure(storage: str, topic: str, count: int) -> dict[str, Any]:
+async def schemas(storage: str, topic: str, count: int) -> dict[str, Any]:
     """Send all orders, then handle them. The time of handling begins with the first call."""
     app, done, handled = RedBroker(storage, schema_registry_url="mock://bench"), asyncio.Event(), 0
     schema = Avro(ORDER) if topic == "avro" else None
     orders = app.topic(topic, key=str, value=Order, value_schema=schema, partitions=PARTITIONS)
-    times: dict[str, list[tuple[float, float]]] = {"send": [], "handle": []}
+    times: dict[str, list[float]] = {"send": [], "handle": []}
 
     @orders.subscribe(group=topic)
     async def handle(order: Order) -> None:
         nonlocal handled
         handled += 1
         if handled in (1, count):
-            times["handle"].append(now())
+            times["handle"].append(time.perf_counter())
         if handled == count:
             done.set()
 
     async with app.sending():
         await orders.register_schemas()
-        times["send"].append(now())
+        times["send"].append(time.perf_counter())
         for first in range(0, count, SEND_AT_ONCE):
             some = [Order(n, f"u{n % 1_000:03}", n % 10_000, "DE", True) for n in range(count)[first:][:SEND_AT_ONCE]]
             await asyncio.gather(*(orders.send(each, key=each.customer) for each in some))
-        times["send"].append(now())
+        times["send"].append(time.perf_counter())
     async with app, asyncio.timeout(SECONDS_MAX):
         await done.wait()
-    found: dict[str, float] = {}
-    for way, ((began, cpu_before), (ended, cpu_after)) in times.items():
-        found |= {way: count / (ended - began), f"{way}_us": (cpu_after - cpu_before) / count * 1e6}
-    return {**found, "cpu_us": found["send_us"] + found["handle_us"], "served": count}
-
-
-def schemas(**arguments: Any) -> dict[str, Any]:
-    """Run the benchmark; see the module."""
-    return uvloop.run(measure(**arguments))
+    return {way: count / (ended - began) for way, (began, ended) in times.items()}
 
 
 if __name__ == "__main__":

@@ -6,37 +6,48 @@ Measures records per second with `getmany` and with `async for`, from the first 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from typing import Any
 
-import uvloop
-
 from bench.clients import run
-from redbroker.client.consumer.consumer import Consumer
+from redbroker import Consumer
 
 SECONDS_MAX = 60.0
 
+Opened = tuple[Any, Callable[[], Awaitable[int]]]
+"""A consumer, and a function that calls its `getmany` and returns the number of records."""
 
-async def read(storage: str, topic: str, records: int, *, batches: bool) -> tuple[float, float]:
-    """Read all records. Returns the time and the CPU time in seconds."""
-    async with asyncio.timeout(SECONDS_MAX), Consumer(topic, storage=storage, auto_offset_reset="earliest") as consumer:
+
+@contextlib.asynccontextmanager
+async def sdk(storage: str, topic: str) -> AsyncIterator[Opened]:
+    """Open the SDK's consumer."""
+
+    async def getmany() -> int:
+        return len(await consumer.getmany(10_000))
+
+    async with Consumer(topic, storage=storage, auto_offset_reset="earliest") as consumer:
+        yield consumer, getmany
+
+
+async def read_twice(opened: Callable[[str, str], Any], at: str, topic: str, records: int) -> dict[str, Any]:
+    """Read all records in both ways, each time with a new consumer."""
+    async with asyncio.timeout(SECONDS_MAX), opened(at, topic) as (consumer, getmany):
         await anext(consumer)
         started, cpu, seen = time.perf_counter(), time.process_time(), 1
-        if batches:
-            while seen < records:
-                seen += len(await consumer.getmany(10_000))
-        else:
-            async for _ in consumer:
-                seen += 1
-                if seen == records:
-                    break
-        return time.perf_counter() - started, time.process_time() - cpu
-
-
-def sdk_consume(storage: str, topic: str, records: int) -> dict[str, Any]:
-    """Read `records` records twice."""
-    many_s, cpu_s = uvloop.run(read(storage, topic, records, batches=True))
-    one_s, _ = uvloop.run(read(storage, topic, records, batches=False))
+        while seen < records:
+            seen += await getmany()
+        many_s, cpu_s = time.perf_counter() - started, time.process_time() - cpu
+    async with asyncio.timeout(SECONDS_MAX), opened(at, topic) as (consumer, _):
+        await anext(consumer)
+        started, seen = time.perf_counter(), 1
+        async for _ in consumer:
+            seen += 1
+            if seen == records:
+                break
+        one_s = time.perf_counter() - started
     return {
         "records_per_s": records / many_s,
         "async_for_per_s": records / one_s,
@@ -46,4 +57,4 @@ def sdk_consume(storage: str, topic: str, records: int) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    run(sdk_consume)
+    run(partial(read_twice, sdk))

@@ -9,8 +9,6 @@ from __future__ import annotations
 import time
 from typing import Any
 
-import uvloop
-
 from bench.clients import PARTITIONS, run
 from redbroker import Admin, Connection, Producer
 from redbroker.client.errors import BufferFullError
@@ -28,11 +26,11 @@ async def send(producer: Producer, value: bytes, records: int) -> None:
     await producer.flush()
 
 
-async def load(url: str, records: int, record_bytes: int) -> dict[str, Any]:
+async def produce(storage: str, records: int, record_bytes: int) -> dict[str, Any]:
     """Run the benchmark; see the module."""
     value, warm_up = b"x" * record_bytes, max(1_000, records // 100)
     async with (
-        Connection(url) as connection,
+        Connection(storage) as connection,
         Admin(connection) as admin,
         Producer(connection, compression="none") as producer,
     ):
@@ -45,11 +43,6 @@ async def load(url: str, records: int, record_bytes: int) -> dict[str, Any]:
     if stored != records + warm_up:
         raise AssertionError(f"{records + warm_up} records sent, {stored} stored")
     return {"records_per_s": records / seconds, "cpu_us": cpu_s / records * 1e6, "served": stored}
-
-
-def produce(**arguments: Any) -> dict[str, Any]:
-    """Run the benchmark; see the module."""
-    return uvloop.run(load(**arguments))
 
 
 if __name__ == "__main__":

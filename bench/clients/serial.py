@@ -1,6 +1,6 @@
 """Measures the time that confluent-kafka needs to produce one record, with acks=all and one record in flight.
 
-Returns the percentiles after a warm-up.
+Returns the median after a warm-up.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from confluent_kafka import Producer
 
 from bench.clients import create_topic, percentile, run
 
-WARM_UP = 300
+TOPIC, WARM_UP = "serial", 300
 
 
-def serial(bootstrap: str, topic: str, records: int, record_bytes: int) -> dict[str, Any]:
+def serial(bootstrap: str, records: int) -> dict[str, Any]:
     """Run the benchmark; see the module."""
-    create_topic(bootstrap, topic)
+    create_topic(bootstrap, TOPIC)
     producer = Producer({"bootstrap.servers": bootstrap, "acks": "all", "linger.ms": 0, "socket.nagle.disable": True})
-    value, failures, delivered = b"x" * record_bytes, [], 0
+    value, failures, delivered = b"x" * 100, [], 0
 
     def acknowledged(error: object, _message: object) -> None:
         nonlocal delivered
@@ -30,19 +30,14 @@ def serial(bootstrap: str, topic: str, records: int, record_bytes: int) -> dict[
     times_ms, cpu = [], time.process_time()
     for turn in range(WARM_UP + records):
         started = time.perf_counter()
-        producer.produce(topic, value, partition=turn & 3, on_delivery=acknowledged)
+        producer.produce(TOPIC, value, partition=turn & 3, on_delivery=acknowledged)
         while delivered <= turn:
             producer.poll(1.0)
         times_ms.append((time.perf_counter() - started) * 1e3)
     if failures:
         raise RuntimeError(failures[0])
-    measured = times_ms[WARM_UP:]
-    return {
-        "p50_ms": percentile(measured, 0.50),
-        "p99_ms": percentile(measured, 0.99),
-        "cpu_us": (time.process_time() - cpu) / len(times_ms) * 1e6,
-        "served": len(times_ms),
-    }
+    cpu_us = (time.process_time() - cpu) / len(times_ms) * 1e6
+    return {"p50_ms": percentile(times_ms[WARM_UP:], 0.50), "cpu_us": cpu_us, "served": len(times_ms)}
 
 
 if __name__ == "__main__":

@@ -8,12 +8,10 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import Any
 
 import uvloop
 
@@ -40,18 +38,10 @@ def application(storage: str, job: str) -> RedBroker:
         orders.map(lambda order: {"user": order["user"], "cents": order["amount"] * 100}).to("results")
     elif job in ("count", "take-over"):
         orders.group_by_key().count().to("results")
-    elif job == "window":
+    else:
         windows = tumbling(timedelta(milliseconds=WINDOW_MS))
         orders.group_by_key().windowed_by(windows).final().count().to("results")
-    else:
-        orders.to("results")
     return app
-
-
-def start(storage: str, job: str, output: Any = None) -> subprocess.Popen[bytes]:
-    """Start this module in a process."""
-    command = [sys.executable, "-m", "bench.clients.stream_app", json.dumps({"storage": storage, "job": job})]
-    return subprocess.Popen(command, stdout=output)
 
 
 async def serve(storage: str, job: str, **_: str) -> None:

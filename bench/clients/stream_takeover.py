@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import json
+import subprocess
+import sys
 import tempfile
 import time
 from collections import Counter
 from pathlib import Path
 from typing import Any
 
-import uvloop
-
 from bench.clients import run
-from bench.clients.stream_app import start
 from redbroker import Admin, Connection, Consumer, Producer, TopicPartition
 
 PAUSE_S = 0.01
@@ -29,8 +28,9 @@ class Owner:
 
     def __init__(self, storage: str, output: Path) -> None:
         self.output = output
+        about = json.dumps({"storage": storage, "job": "take-over"})
         with output.open("wb") as file:
-            self.process = start(storage, "take-over", file)
+            self.process = subprocess.Popen([sys.executable, "-m", "bench.clients.stream_app", about], stdout=file)
 
     def assigned(self) -> float:
         """The time of its last assignment, or 0."""
@@ -88,13 +88,8 @@ async def take_over(storage: str, keys: int) -> dict[str, Any]:
                     app.process.kill()
                     app.process.wait()
     first = next(arrival for arrival in arrivals if arrival > assigned)
-    return {"takeover_ms": (first - assigned) * 1e3, "cpu_us": 0.0, "served": sent}
-
-
-def stream_takeover(**arguments: Any) -> dict[str, Any]:
-    """Run the benchmark; see the module."""
-    return uvloop.run(take_over(**arguments))
+    return {"takeover_ms": (first - assigned) * 1e3}
 
 
 if __name__ == "__main__":
-    run(stream_takeover)
+    run(take_over)

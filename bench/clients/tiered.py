@@ -1,7 +1,4 @@
-"""Fills a topic, makes it tiered, and waits until all its records are only in the bucket.
-
-`copied_mb` is what was copied, `copy_s` how long that took, and `cpu_s` the CPU time of the worker for it.
-"""
+"""Fills a topic, makes it tiered, and waits until all its records are only in the bucket."""
 
 from __future__ import annotations
 
@@ -13,7 +10,6 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 
 from bench.clients import READY_SECONDS_MAX, run
 from bench.clients.produce import produce
-from bench.servers import cpu_seconds
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 
@@ -44,16 +40,12 @@ async def copied(storage: str, topic: str) -> None:
     raise TimeoutError(f"Redis still has records of {topic} after {COPY_SECONDS_MAX:g} s")
 
 
-def tiered(bootstrap: str, storage: str, worker: int, topic: str, records: int, record_bytes: int) -> dict[str, Any]:
-    """Run the load generator; see the module. `worker` is the process id of the worker."""
-    served = produce(bootstrap, topic, records, record_bytes)["served"]
-    began, cpu = time.monotonic(), cpu_seconds(worker)
+async def tiered(bootstrap: str, storage: str, topic: str, records: int, record_bytes: int) -> dict[str, Any]:
+    """Run the load generator; see the module."""
+    stored = produce(bootstrap, topic, records, record_bytes)["served"]
     alter(bootstrap, topic, TIERED)
-    asyncio.run(copied(storage, topic))
-    seconds, cpu = time.monotonic() - began, cpu_seconds(worker) - cpu
-    return {
-        "copied_mb": served * record_bytes / 1e6, "copy_s": seconds, "cpu_s": cpu, "cpu_us": 0.0, "served": served,
-    }  # fmt: skip
+    await copied(storage, topic)
+    return {"records": stored}
 
 
 if __name__ == "__main__":

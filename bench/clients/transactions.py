@@ -1,39 +1,46 @@
 """Writes transactions with confluent-kafka, one after another. It uses the first protocol (EndTxn before v5).
 
-The records are spread over the partitions. A commit is measured after all records are stored.
+The records are spread over the partitions. A commit is measured after all records are stored. The warm-up is as long as
+the measurement.
 """
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 from confluent_kafka import Producer
 
-from bench.clients import create_topic, run
-from bench.clients.commits import Commits
+from bench.clients import create_topic, percentile, run
 
-TIMEOUT_S = 30
+RECORDS, VALUE, TIMEOUT_S = 100, b"x" * 100, 30
 CONFIG = {"linger.ms": 0, "on_delivery": lambda error, message: None}
 """Without delivery reports, `flush` checks only every 10 ms whether all records are stored."""
 
 
-def transactions(
-    bootstrap: str, topic: str, partitions: int, records: int, record_bytes: int, seconds: float
-) -> dict[str, Any]:
-    """Run the benchmark; see the module."""
+def transactions(bootstrap: str, partitions: int, seconds: float) -> dict[str, Any]:
+    """Run the benchmark; see the module. `served` are all transactions."""
+    topic, served = f"transactions-{partitions}", 0
     create_topic(bootstrap, topic, partitions)
     producer = Producer({**CONFIG, "bootstrap.servers": bootstrap, "transactional.id": topic})
     producer.init_transactions(TIMEOUT_S)
-    commits, value = Commits(seconds), b"x" * record_bytes
-    while commits.go_on():
-        producer.begin_transaction()
-        for number in range(records):
-            producer.produce(topic, value, partition=number % partitions)
-        producer.flush(TIMEOUT_S)
-        commits.begins()
-        producer.commit_transaction(TIMEOUT_S)  # raises if a record was not stored
-        commits.ended()
-    return commits.result()
+    for _ in ("warm-up", "measurement"):
+        began, cpu, times_ms = time.perf_counter(), time.process_time(), []
+        while time.perf_counter() - began < seconds:
+            producer.begin_transaction()
+            for number in range(RECORDS):
+                producer.produce(topic, VALUE, partition=number % partitions)
+            producer.flush(TIMEOUT_S)
+            stored = time.perf_counter()
+            producer.commit_transaction(TIMEOUT_S)  # raises if a record was not stored
+            times_ms.append((time.perf_counter() - stored) * 1e3)
+        served += len(times_ms)
+    return {
+        "transactions_per_s": len(times_ms) / (time.perf_counter() - began),
+        "p50_ms": percentile(times_ms, 0.50),
+        "cpu_us": (time.process_time() - cpu) / len(times_ms) * 1e6,
+        "served": served,
+    }
 
 
 if __name__ == "__main__":

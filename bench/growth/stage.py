@@ -11,8 +11,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from bench.contenders import REDBROKER, Running
-from bench.servers import Server, free_port
+from bench.contenders import Running, worker_on
 from redbroker import __version__
 from redbroker.admin.remote.channel import Channel
 from redbroker.engine import Engine
@@ -86,12 +85,9 @@ async def a_stage(storage: Running, size: int, worker: Mapping[str, str] | None)
             bucket = f"file://{folder}"
             yield Stage(url, await stack.enter_async_context(tiered_engine(url, bucket, **TIER)), pids, stack, size)
             return
-        port = free_port()
-        server = Server([*REDBROKER, "worker", "--storage", url, "--port", str(port)], dict(worker))
-        stack.callback(server.close)
-        server.wait_until(port)
-        channel = Channel(*await asyncio.open_connection("127.0.0.1", port))
+        running = stack.enter_context(worker_on(storage, dict(worker)))
+        channel = Channel(*await asyncio.open_connection(*running.bootstrap.split(":")))
         stack.callback(channel.close)
         await channel.greet(__version__)
         engine = await stack.enter_async_context(Engine.open(Settings(storage_url=url)))
-        yield Stage(url, engine, [*pids, server.pid], stack, size, channel)
+        yield Stage(url, engine, list(running.pids.values()), stack, size, channel)

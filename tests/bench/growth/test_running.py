@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from bench import harness, report
-from bench.contenders import Running, Worker, valkey_binary
+from bench.contenders import Running, Worker
 from bench.growth import running
 from bench.growth.rows import THINGS, Row, Thing
 from bench.growth.stage import Stage, a_stage
@@ -32,7 +32,7 @@ async def test_a_loop_in_redis_is_found() -> None:
         await stage.engine.storage.call(b"all", "SINTERCARD", 2, b"all", b"all")
 
     thing = Thing("numbers", 10_000, add, {"all": Row("look at all", look_at_all)}, worker=None)
-    found = await running.factors(thing, Worker("valkey", "", valkey_binary(), unix=True), pause_s=0)
+    found = await running.factors(thing, Worker(), pause_s=0)
     assert found["all"].value > thing.rows["all"].limit
 
 

@@ -1,0 +1,136 @@
+"""The workloads of Kafka's clients, with Apache Kafka and with `redbroker dev`."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from bench.contenders import Contender
+from bench.kafka import KAFKA
+from bench.runs import Sample, Samples, Sizes, Workload, run_client
+from bench.servers import resident_megabytes
+
+
+def start(contender: Contender, sizes: Sizes) -> Samples:
+    """Measure the time until the first response, and the memory of the broker without clients."""
+    with contender.start() as running:
+        time.sleep(sizes.window_seconds)
+        memory = {role: resident_megabytes(pid) for role, pid in running.pids.items()}
+    return {
+        "start": Sample(running.start_s * 1e3),
+        "idle_memory": Sample(memory["broker"]),
+        "idle_memory_all": Sample(sum(memory.values())),
+    }
+
+
+def bulk(contender: Contender, records: int, record_bytes: int, suffix: str, **config: Any) -> Samples:
+    """Produce batches, then consume all records. `config` is for the producer."""
+    with contender.run() as running:
+        to = {"bootstrap": running.bootstrap, "topic": f"bulk-{suffix}"}
+        sent, sent_cpu = run_client("produce", running, **to, records=records, record_bytes=record_bytes, **config)
+        read, read_cpu = run_client("consume", running, **to, records=sent["served"])
+    return {
+        f"produce_{suffix}": Sample(sent["records_per_s"], sent_cpu),
+        f"consume_{suffix}": Sample(read["records_per_s"], read_cpu),
+    }
+
+
+def bulk_1k(contender: Contender, sizes: Sizes) -> Samples:
+    """Records of 1 KiB."""
+    return bulk(contender, sizes.records_1k, 1024, "1k")
+
+
+def bulk_100(contender: Contender, sizes: Sizes) -> Samples:
+    """Records of 100 bytes."""
+    return bulk(contender, sizes.records_100, 100, "100")
+
+
+def bulk_idempotent(contender: Contender, sizes: Sizes) -> Samples:
+    """Records of 1 KiB from an idempotent producer."""
+    return bulk(contender, sizes.records_1k, 1024, "idempotent", **{"enable.idempotence": True})
+
+
+def bulk_zstd(contender: Contender, sizes: Sizes) -> Samples:
+    """Records of 1 KiB, compressed by the client."""
+    return bulk(contender, sizes.records_1k // 2, 1024, "zstd", **{"compression.type": "zstd"})
+
+
+def alone(client: str, contender: Contender, **arguments: Any) -> tuple[dict[str, Any], dict[str, float]]:
+    """Run one client with a contender."""
+    with contender.run() as running:
+        return run_client(client, running, bootstrap=running.bootstrap, **arguments)
+
+
+def one_record(contender: Contender, sizes: Sizes) -> Samples:
+    """Send many small produce requests at the same time."""
+    found, cpu = alone("one_record", contender, seconds=sizes.window_seconds)
+    return {"one_record": Sample(found["requests_per_s"], cpu)}
+
+
+def latency(contender: Contender, sizes: Sizes) -> Samples:
+    """Produce single records, then send records at a constant rate to a waiting consumer."""
+    with contender.run() as running:
+        serial, serial_cpu = run_client("serial", running, bootstrap=running.bootstrap, records=sizes.serial_records)
+        paced, paced_cpu = run_client("end_to_end", running, bootstrap=running.bootstrap, records=sizes.paced_records)
+    return {"serial_p50": Sample(serial["p50_ms"], serial_cpu), "end_to_end_p50": Sample(paced["p50_ms"], paced_cpu)}
+
+
+def groups(contender: Contender, sizes: Sizes) -> Samples:
+    """Create groups with one member. Then a second member joins."""
+    found, _ = alone("groups", contender, tries=max(3, int(3 * sizes.window_seconds)))
+    return {"group_first_confluent": Sample(found["first_ms"]), "group_consumer_join": Sample(found["join_ms"])}
+
+
+def transactions(contender: Contender, sizes: Sizes) -> Samples:
+    """Write transactions to one partition."""
+    found, cpu = alone("transactions", contender, partitions=1, seconds=sizes.window_seconds)
+    return {"transactions": Sample(found["transactions_per_s"], cpu), "commit_p50": Sample(found["p50_ms"])}
+
+
+def transactions_many_partitions(contender: Contender, sizes: Sizes) -> Samples:
+    """Commit transactions that have one record in each of 100 partitions."""
+    found, cpu = alone("transactions", contender, partitions=100, seconds=sizes.window_seconds)
+    return {"many_partitions_p50": Sample(found["p50_ms"], cpu)}
+
+
+def partitions(contender: Contender, sizes: Sizes) -> Samples:
+    """Create more and more partitions in a new server."""
+    with contender.start() as running:
+        found, _ = run_client("many_partitions", running, bootstrap=running.bootstrap, seconds=2 * sizes.window_seconds)
+    return {"metadata_5000": Sample(found["metadata_ms"]), "partitions_create": Sample(found["create_ms"])}
+
+
+def fan_out(contender: Contender, sizes: Sizes) -> Samples:
+    """Let 4 and 16 consumers follow one partition, at 10 MB/s."""
+    samples: Samples = {}
+    load: dict[str, Any] = {"records": 100, "record_bytes": 1024, "seconds": sizes.window_seconds}
+    with contender.run() as running:
+        for consumers in (4, 16):
+            to = {"bootstrap": running.bootstrap, "topic": f"fan-out-{consumers}", "consumers": consumers}
+            _, cpu = run_client("fan_out", running, **to, **load)
+            samples[f"fan_out_{consumers}"] = Sample(sum(us for role, us in cpu.items() if role != "client"), cpu)
+    return samples
+
+
+def connections(contender: Contender, sizes: Sizes) -> Samples:
+    """Open many connections."""
+    found, cpu = alone("connections", contender, count=int(1_500 * sizes.window_seconds))
+    return {"connections": Sample(found["connections_per_s"], cpu)}
+
+
+BOTH = (KAFKA, "dev")
+ALL = (
+    Workload(start, ("start", "idle_memory", "idle_memory_all"), (*BOTH, "valkey"), warm=False),
+    Workload(bulk_1k, ("produce_1k", "consume_1k"), BOTH),
+    Workload(bulk_100, ("produce_100", "consume_100"), BOTH),
+    Workload(bulk_idempotent, ("produce_idempotent",), BOTH),
+    Workload(bulk_zstd, ("produce_zstd", "consume_zstd"), BOTH),
+    Workload(one_record, ("one_record",), BOTH),
+    Workload(latency, ("serial_p50", "end_to_end_p50"), BOTH),
+    Workload(groups, ("group_first_confluent", "group_consumer_join"), BOTH),
+    Workload(transactions, ("transactions", "commit_p50"), BOTH),
+    Workload(transactions_many_partitions, ("many_partitions_p50",), BOTH),
+    Workload(partitions, ("metadata_5000", "partitions_create"), BOTH, warm=False, once=True),
+    Workload(fan_out, ("fan_out_4", "fan_out_16"), BOTH),
+    Workload(connections, ("connections",), BOTH),
+)

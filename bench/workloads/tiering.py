@@ -1,0 +1,43 @@
+"""The workload with tiered storage: a worker, and an S3 server on this machine."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from bench.contenders import Contender, worker_on
+from bench.runs import Sample, Samples, Sizes, Workload, run_client
+from tests.support.s3 import S3Server
+
+RECORD_BYTES = 1_024
+SETTINGS = {
+    "REDBROKER_RECENT_BYTES_MAX": "0",  # otherwise the worker sends some records from its memory
+    "REDBROKER_RETENTION_CHECK_MS": "500",
+    "REDBROKER_TIER_UPLOAD_MS": "1000",
+}
+
+
+def tiering(contender: Contender, sizes: Sizes) -> Samples:
+    """Copy a topic to the bucket, read it from there, and measure what other clients notice."""
+    hot: dict[str, Any] = {"consumers": 1, "records": 1, "record_bytes": 100, "seconds": 4 * sizes.window_seconds}
+    with (
+        contender.storage() as storage,
+        S3Server() as s3,
+        worker_on(storage, {**s3.environment, **SETTINGS, "REDBROKER_TIER_URL": s3.url}) as running,
+    ):
+        to: dict[str, Any] = {"bootstrap": running.bootstrap}
+        old = {**to, "topic": "old", "records": 2 * sizes.records_1k}
+        old |= run_client("tiered", running, **old, storage=storage.storage_url, record_bytes=RECORD_BYTES)[0]
+        read, cpu = run_client("consume", running, **old)
+        alone, _ = run_client("fan_out", running, **to, topic="hot", **hot)
+        with ThreadPoolExecutor(1) as pool:
+            reading = pool.submit(run_client, "raw_consume", running, **old, seconds=hot["seconds"] + 2)
+            beside, _ = run_client("fan_out", running, **to, topic="hot-beside", **hot)
+            reading.result()
+    return {
+        "tier_consume": Sample(read["records_per_s"] * RECORD_BYTES / 1e6, cpu),
+        "tier_hot_p99": Sample(beside["p99_ms"] / alone["p99_ms"]),
+    }
+
+
+ALL = (Workload(tiering, ("tier_consume", "tier_hot_p99"), once=True),)
