@@ -159,7 +159,7 @@ Cluster: rb:{meta}:…
     groups         hash     group name -> JSON {type, protocol_type, phase}; can be out of date for a short time
     transactional_ids  hash  transactional id -> its transaction.timeout.ms
     changed_groups, changed_ids
-                   zset     the names that have changed last in these two lists, see cluster/list_copy.py
+                   zset     the names that have changed last in these two lists, see metadata/list_copy.py
     group_creators, topic_creators, transactional_id_creators
                    hash     name -> who created it: `User:NAME`, or the address of a client without a login
     streams        hash     id of a stream application -> JSON of its topology, see streams/description.py
@@ -169,7 +169,7 @@ Cluster: rb:{meta}:…
                             `workers_history`: the last changes of workers, see lua/lib/publish_workers.lua
     journal        zset     the latest changes of `topics` and of configs, scored by version, see lua/lib/journal.lua
     cluster        string   cluster id
-    needs          string   "<level> <version>": who can open the data, see cluster/level.py; missing: every version
+    needs          string   "<level> <version>": who can open the data, see metadata/level.py; missing: every version
     workers        hash     node id -> JSON {id, host, port, rack, listeners, settings, features, instance, started_ms}
     nodes          hash     <advertised host>:<port> -> node id, so that a worker keeps its id after a restart
     beats          zset     node id, scored by its last heartbeat
@@ -190,8 +190,8 @@ Cluster: rb:{meta}:…
     reads          channel  questions of processes that need records from the bucket, see engine/tier/relay.py
     demands        hash     node id -> "<time, ms> <JSON: what the worker needs of each quota>", while quotas are in use
     demand_totals  hash     quota -> the totals of `demands`, if many workers have some; see exchange_demands.lua
-    own_rules      hash     process -> "<end, ms> <JSON {process, rules}>", see cluster/own_rules.py
-    mirrors        hash     topic name -> a time that changes while `redbroker mirror` copies it, see cluster/mirrors.py
+    own_rules      hash     process -> "<end, ms> <JSON {process, rules}>", see metadata/own_rules.py
+    mirrors        hash     topic name -> a time that changes while `redbroker mirror` runs, see metadata/mirrors.py
     unlogged       list     JSON of each change by a command or an app, until it is in the audit log of a worker
     taken          hash     worker -> the changes that it is writing, see take_changes.lua
     replicas       hash     `recognized`: the greatest number of replicas that were seen at the same time
@@ -208,7 +208,7 @@ Security: rb-security:{meta}:…, in the same slot, but without a match for the 
     journal        zset     which fields the latest changes have set or removed, see lua/change_security.lua
     unlogged, taken         as above, for changes of users, ACLs and quotas
     audit_security, audit_clients, audit_commands, audit_offsets, audit_denied, audit_logins, audit_allowed
-                   stream   the parts of the audit log that the console shows, see cluster/stored_audit.py:
+                   stream   the parts of the audit log that the console shows, see audit/stored_audit.py:
                             <1 + bytes before it>-0   bytes <its memory>   line <JSON [time, count, fields]>
     audit_writers  zset     "<process> <part>", scored by the number of the last batch that it has stored
 

@@ -3,7 +3,7 @@
 -- KEYS     listed changed
 -- ARGV     name value
 -- RETURNS  done
--- USES     note_changed
+-- USES     journal
 
 if value ~= '' then
   redis.call('HSET', listed, name, value)

@@ -16,13 +16,13 @@ if not entries or entries[''] then
   return {position, 1, redis.call('HGETALL', users), redis.call('HGETALL', acls), redis.call('HGETALL', quotas),
     stored_secret}
 end
-local tables, found = {users = users, acls = acls, quotas = quotas}, {users = {}, acls = {}, quotas = {}}
+local changed = {users = {}, acls = {}, quotas = {}}
 for entry in pairs(entries) do
   for name, fields in pairs(cjson.decode(entry)) do
-    for _, field in ipairs(found[name] and fields or {}) do -- a later version may have more tables
-      table.insert(found[name], field)
-      table.insert(found[name], redis.call('HGET', tables[name], field) or 0)
+    for _, field in ipairs(changed[name] and fields or {}) do -- a later version may have more tables
+      changed[name][field] = true
     end
   end
 end
-return {position, 0, found.users, found.acls, found.quotas, stored_secret}
+return {position, 0, values_of(users, changed.users), values_of(acls, changed.acls), values_of(quotas, changed.quotas),
+  stored_secret}

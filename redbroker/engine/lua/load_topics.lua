@@ -1,7 +1,7 @@
 -- load_topics: returns topics, configs of brokers and groups, and topics whose logs are not deleted yet.
 --
 -- `known` is the `position` that the caller has read last (lib/journal.lua). If the journal has all changes since then,
--- `complete` is 0. `topics` then has those that have changed and each `name`, with an empty value if one does not
+-- `complete` is 0. `topics` then has those that have changed and each `name`, with 0 as the value if one does not
 -- exist. The configs are left out unless they have changed.
 --
 -- If there is nothing to return, only the position is returned. With `check`, a lost list of topics is an error also
@@ -9,7 +9,7 @@
 --
 -- While `lost` exists, processes that know of tiered topics have found Redis empty. New ones must not begin there.
 --
--- `level` is the highest level of data that the caller can open, see cluster/level.py.
+-- `level` is the highest level of data that the caller can open, see metadata/level.py.
 --
 -- KEYS     topics configs group_configs deleted versions lost needs journal
 -- ARGV     known check:int level:int
@@ -31,17 +31,13 @@ local unchanged = position == known and #ARGV < REST
 if (not unchanged or check == 1) and topics_lost(topics, versions) then return reject_lost(versions) end
 if unchanged then return {position} end
 
-local changed, found = changed_between(journal, known, position), {}
+local changed = changed_between(journal, known, position)
+local with_configs = not changed or changed['']
 if changed then
   for i = REST, #ARGV do changed[ARGV[i]] = true end
-  for name in pairs(changed) do
-    if name ~= '' then
-      found[#found + 1] = name
-      found[#found + 1] = redis.call('HGET', topics, name) or ''
-    end
-  end
+  changed[''] = nil
 end
-local complete, unfinished = changed and 0 or 1, redis.call('HGETALL', deleted)
-if changed and not changed[''] then return {position, complete, found, unfinished} end
-return {position, complete, changed and found or redis.call('HGETALL', topics), unfinished,
+local found, unfinished = changed and values_of(topics, changed), redis.call('HGETALL', deleted)
+if not with_configs then return {position, 0, found, unfinished} end
+return {position, changed and 0 or 1, found or redis.call('HGETALL', topics), unfinished,
   redis.call('HGETALL', configs), redis.call('HGETALL', group_configs)}

@@ -7,7 +7,7 @@
 -- ARGV     name summary only groups_max:int
 -- RETURNS  stored
 -- ERRORS   POLICY_VIOLATION
--- USES     reject note_changed
+-- USES     reject journal
 
 local listed = redis.call('HEXISTS', groups, name) == 1
 if only == (listed and 'unlisted' or 'listed') then return 0 end

@@ -15,6 +15,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from redbroker.base.types import portions
+from redbroker.engine.metadata.follower import Follower, apply_changes, parse_changes
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
 from redbroker.engine.stretch import stretch_for
@@ -36,44 +37,41 @@ def whole_list_s(size: int, readers: int) -> float:
     return size * max(1, readers) / ENTRIES_PER_S * stretch_for(readers)
 
 
-class ListCopy:
+class ListCopy(Follower):
     """A copy of the hash `listed`. `changed` is the key of its latest changes, `workers` that of the workers."""
 
     def __init__(
         self, storage: Storage, listed: bytes, changed: bytes, workers: bytes, clock: Callable[[], float] = monotonic
     ) -> None:
-        self._storage, self._keys, self._clock = storage, (listed, changed, workers), clock
+        super().__init__(storage, "read_list_changes", (listed, changed, workers))
+        self._keys, self._clock = (listed, changed), clock
         self._entries: dict[str, bytes] = {}
-        self._position = -1
         self._read_s = 0.0  # when the whole list was read
         self._spread = random.uniform(*SPREAD)
-        self._reading = asyncio.Lock()
 
     async def read(self) -> dict[str, bytes]:
         """Return the current entries: the same object until one of them changes. Do not modify it."""
-        async with self._reading:
-            position, complete, size, readers, changes = await self._storage.run(
-                script("read_list_changes"), self._keys, (self._position,)
-            )
-            entries = self._entries
-            if changes:
-                entries = {name: value for name, value in (entries | parse_hash(changes)).items() if value}
-            interval_s = whole_list_s(size, readers)
-            due = interval_s <= SMALL_S or self._clock() - self._read_s >= interval_s * self._spread
-            if due or not complete or len(entries) != size:
-                entries = await self._read_all()
-            if entries is not self._entries and entries != self._entries:
-                self._entries = entries
-            self._position = position
-            return self._entries
+        await self._catch_up(self._read)
+        return self._entries
 
     async def store(self, name: str, value: bytes) -> None:
         """Add or replace an entry in Redis."""
-        await self._storage.run(script("change_list"), self._keys[:2], (name, value))
+        await self._storage.run(script("change_list"), self._keys, (name, value))
 
     async def remove(self, name: str) -> None:
         """Remove an entry from Redis."""
         await self.store(name, b"")
+
+    async def _read(self) -> None:
+        position, gap, size, readers, changes = await self._ask()
+        entries = apply_changes(dict(self._entries), parse_changes(changes)) if changes else self._entries
+        interval_s = whole_list_s(size, readers)
+        due = interval_s <= SMALL_S or self._clock() - self._read_s >= interval_s * self._spread
+        if due or gap or len(entries) != size:
+            entries = await self._read_all()
+        with self._moving_to(position):
+            if entries is not self._entries and entries != self._entries:
+                self._entries = entries
 
     async def _read_all(self) -> dict[str, bytes]:
         key, entries = self._keys[0], dict[str, bytes]()

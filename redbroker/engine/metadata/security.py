@@ -1,8 +1,8 @@
 """Users, ACLs and quotas, for all workers.
 
 Redis stores them in three hashes, and one script makes each change. Every worker caches all of them, so a right is
-checked without a call to Redis. It reloads them like the topics: after a notification, and every `metadata_refresh_ms`.
-A reload reads only what has changed. While Redis is unreachable, the last known ones stay in use.
+checked without a call to Redis. It follows their changes (follower.py).
+While Redis is unreachable, the last known ones stay in use.
 
 The keys begin with `<key_prefix>-security`, so that the Redis user of an app needs no right to read them.
 """
@@ -11,18 +11,16 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
-import anyio
 import orjson
 
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.engine.audit.changes import UNLOGGED_MAX, Unlogged
-from redbroker.engine.scripts import script
+from redbroker.engine.metadata.follower import NotifiedFollower, apply_changes, parse_changes
 from redbroker.engine.storage import parse_hash
-from redbroker.engine.stretch import Stretch, unstretched
 
 if TYPE_CHECKING:
     from redbroker.engine.audit.changes import Changes
@@ -43,15 +41,16 @@ Fields = Mapping[str, str | None]
 """Fields of a hash and their values; None removes a field."""
 
 
-class Security:
+class Security(NotifiedFollower):
     """The users, ACLs and quotas, as last read from Redis. Only workers and admin commands call `load`."""
 
     def __init__(
         self, storage: Storage, keys: SecurityKeys, meta_keys: MetaKeys, settings: Settings, durability: Durability,
         changes: Changes,
     ) -> None:  # fmt: skip
-        self._storage, self._keys, self._meta_keys = storage, keys, meta_keys
-        self._settings, self._durability, self._changes = settings, durability, changes
+        followed = keys.users, keys.acls, keys.quotas, keys.secret, keys.versions, keys.journal
+        super().__init__(storage, "load_security", followed, settings)
+        self._keys, self._meta_keys, self._durability, self._changes = keys, meta_keys, durability, changes
         self._unlogged = Unlogged(storage, keys)
         self.users: Mapping[str, bytes] = {}
         self.acls: dict[str, bytes] = {}
@@ -65,35 +64,10 @@ class Security:
         """The number of these reloads."""
         self.changed_acls: Collection[str] | None = None
         """The ACLs that the last one may have added or removed; None: any."""
-        self.stretch: Stretch = unstretched
-        self._position = b""
-        self._changed = anyio.Event()
-        self._loading = anyio.Lock()
 
     async def load(self) -> None:
         """Read what has changed."""
-        keys = self._keys
-        async with self._loading:
-            reply = await self._storage.run(
-                script("load_security"),
-                (keys.users, keys.acls, keys.quotas, keys.secret, keys.versions, keys.journal),
-                (self._position,),
-            )
-            if len(reply) == 1:
-                return
-            position, complete, users, acls, quotas, secret = reply
-            if complete:
-                self.users, self.acls, self.quotas = map(parse_hash, (users, acls, quotas))
-            else:
-                self.users = apply_changes(dict(self.users), users) if users else self.users
-                self.quotas = apply_changes(dict(self.quotas), quotas) if quotas else self.quotas
-                apply_changes(self.acls, acls)
-            self.changed_acls = None if complete else {field.decode() for field in acls[::2]}
-            self._position, self.reloads = bytes(position), self.reloads + 1
-            if secret:
-                self.secret = bytes.fromhex(secret.decode())
-        for function in self.on_change:
-            function()
+        await self._catch_up(self._read)
 
     async def change(
         self, *, users: Fields | None = None, acls: Fields | None = None, quotas: Fields | None = None
@@ -129,30 +103,31 @@ class Security:
         """Return all of these changes, and leave them for a worker."""
         return [orjson.loads(each) for each in await self._unlogged.waiting()]
 
-    def changed(self) -> None:
-        """Reload soon, because another process has changed something."""
-        self._changed.set()
+    async def _read(self) -> None:
+        position, *reply = await self._ask()
+        if not reply:
+            return
+        complete, *tables, secret = reply
+        with self._moving_to(position):
+            if complete:
+                self.users, self.acls, self.quotas = map(parse_hash, tables)
+                self.changed_acls = None
+            else:
+                users, acls, quotas = map(parse_changes, tables)
+                self.users = apply_changes(dict(self.users), users) if users else self.users
+                self.quotas = apply_changes(dict(self.quotas), quotas) if quotas else self.quotas
+                apply_changes(self.acls, acls)
+                self.changed_acls = acls.keys()
+        self.reloads += 1
+        if secret:
+            self.secret = bytes.fromhex(secret.decode())
+        for function in self.on_change:
+            function()
 
-    async def run(self) -> None:
-        """Reload after each notification, and every `metadata_refresh_ms`, stretched while it works. Never returns."""
-        failed = False
-        while True:
-            with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * (1 if failed else self.stretch())):
-                await self._changed.wait()
-            self._changed = anyio.Event()
-            try:
-                await self.load()
-                failed = False
-            except KafkaError as error:
-                failed = True
-                log.debug("Users, ACLs and quotas could not be reloaded. The last known ones stay in use: %s", error)
-
-
-def apply_changes(table: dict[str, bytes], changes: Sequence[Any]) -> dict[str, bytes]:
-    """Set and remove the fields that load_security.lua has returned. Returns `table`."""
-    for field, value in zip(changes[::2], changes[1::2], strict=True):
-        if value == 0:
-            table.pop(field.decode(), None)
-        else:
-            table[field.decode()] = bytes(value)
-    return table
+    async def _poll(self) -> bool:
+        try:
+            await self.load()
+        except KafkaError as error:
+            log.debug("Users, ACLs and quotas could not be reloaded. The last known ones stay in use: %s", error)
+            return False
+        return True

@@ -54,8 +54,8 @@ class TopicCache:
 
     # --- private: used by Topics ---------------------------------------------------------------------------
 
-    def _update(self, topics: Mapping[str, bytes], broker_configs: Mapping[str, str]) -> None:
-        """Replace these topics by their JSON; an empty value removes one. The broker configs determine the defaults.
+    def _update(self, topics: Mapping[str, bytes | None], broker_configs: Mapping[str, str]) -> None:
+        """Replace these topics by their JSON; None removes one. The broker configs determine the defaults.
 
         If one cannot be read, it raises the error after it has replaced the others.
         """

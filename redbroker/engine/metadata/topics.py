@@ -1,9 +1,8 @@
 """Create, change and delete topics, for all workers.
 
 Redis stores all topics in one hash, and one script makes each change. So if two workers create the same topic, only one
-succeeds. Every process caches all topics. It reloads them when a notification on the `changes` channel arrives, and
-every `metadata_refresh_ms` in case one was lost. If nothing has changed, this is one small call. Otherwise it reads
-the topics that the journal names (lua/lib/journal.lua), or all if the journal has a gap.
+succeeds. Every process caches all topics, and follows their changes (follower.py). If nothing has changed, a reload is
+one small call.
 
 A topic that is deleted and created again gets a new id.
 """
@@ -15,10 +14,10 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-import anyio
 import orjson
 
 from redbroker.base.earlier_names import logger_name
@@ -29,12 +28,11 @@ from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.metadata.configs import Configs
 from redbroker.engine.metadata.creators import Creators
 from redbroker.engine.metadata.deletions import Deletions, DropPartitions
+from redbroker.engine.metadata.follower import NotifiedFollower, parse_changes
 from redbroker.engine.metadata.level import LEVEL
 from redbroker.engine.metadata.topic import NAME_LENGTH_MAX, Topic, check_name, new_topic_id, pack_topic, repack_topic
 from redbroker.engine.metadata.topic_cache import TopicCache
-from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
-from redbroker.engine.stretch import Stretch, unstretched
 from redbroker.settings.kafka_configs.tiering import check_tiering, check_tiering_defaults, is_tiered
 from redbroker.settings.kafka_configs.values import ConfigValue, parse_configs, topic_defaults
 
@@ -51,8 +49,6 @@ LOST_REFRESHES = 3
 """If Redis was emptied, new processes cannot begin until the old ones have not confirmed it for so many reloads."""
 LOGS_ASKED = 16
 """So many partitions of a new topic are asked if they have records. With hash slots, they are on all masters."""
-RELOAD_GAP_S = 0.05
-"""Pause between two reloads, so that many changes cause only few of them."""
 SWAP_ATTEMPTS = 20
 SERIOUS = (ErrorCode.KAFKA_STORAGE_ERROR, ErrorCode.UNSUPPORTED_VERSION)
 """Errors of a reload that last: the list of topics is lost, or this process is too old for the data."""
@@ -67,8 +63,10 @@ def no_bucket() -> str:
     return "The cluster has no bucket. Set tier_url for all workers."
 
 
-class Topics(TopicCache):
+class Topics(TopicCache, NotifiedFollower):
     """The topics: read from the cache, changed in Redis."""
+
+    gap_s = 0.05
 
     def __init__(
         self,
@@ -81,23 +79,17 @@ class Topics(TopicCache):
         drop_partitions: DropPartitions,
         tier_problem: TierProblem = no_bucket,
     ) -> None:
-        super().__init__(settings)
-        self._storage, self._keys, self._settings, self._durability = storage, keys, settings, durability
-        self._changes = changes
+        followed = keys.topics, keys.configs, keys.group_configs, keys.deleted, keys.versions, keys.lost, keys.needs
+        TopicCache.__init__(self, settings)
+        NotifiedFollower.__init__(self, storage, "load_topics", (*followed, keys.journal), settings)
+        self._keys, self._durability, self._changes = keys, durability, changes
         self._open_partitions, self._tier_problem = open_partitions, tier_problem
         self._deletions = Deletions(storage, keys, drop_partitions)
         self._creators = Creators(storage, keys.topics, keys.topic_creators, "topics_max", settings.topics_max)
         self.configs = Configs(settings, durability, keys, self._store_configs, self._check_defaults)
         self._read_version = 0  # the version in Redis of what is cached
-        self._position = b""  # the same as an entry of the journal; empty if everything must be read
         self._unread: dict[str, int] = {}  # topics that changed in the cache without a reload, and their versions
-        self._changed = anyio.Event()
-        self.stretch: Stretch = unstretched
-        self._stretched = 1.0  # the factor of the present pause
-        self._reloading = anyio.Lock()
-        self._calls = 0  # of `reload`
-        self._answered_calls = 0  # those that began before the latest reload
-        self._reload_error: KafkaError | None = None
+        self._reported = False  # a serious error of the reloads
         self._lost = False
         self.losses = 0
         """How often Redis was empty, although there were topics."""
@@ -318,31 +310,14 @@ class Topics(TopicCache):
         version = await self._storage.call(key, "HGET", key, "topics")
         return self._storage.master_of(key), int(version or 0)
 
-    def changed(self) -> None:
-        """Reload soon, because another process has changed something."""
-        self._changed.set()
-
     async def reload(self, *, check: bool = False) -> None:
         """Read the topics and configs that have changed.
 
         Raises KAFKA_STORAGE_ERROR if Redis has lost the list of topics. If the version is unchanged, this is noticed
         only with `check`. Raises UNSUPPORTED_VERSION, after it has read all others, if a topic has an unknown form. It
         must not seem to be deleted: its committed offsets would be deleted, too.
-
-        Calls during a reload share the next one. Otherwise each would wait for its own timeout if Redis hangs.
         """
-        self._calls += 1
-        call = self._calls
-        async with self._reloading:
-            if call > self._answered_calls or check:
-                calls, error = self._calls, None
-                try:
-                    await self._reload(check)
-                except KafkaError as failure:
-                    error = failure
-                self._answered_calls, self._reload_error = calls, error
-            if self._reload_error is not None:
-                raise self._reload_error
+        await self._catch_up(partial(self._reload, check), shared=not check)
 
     async def _reload(self, check: bool) -> None:
         # A failover may have lost what this process has written or found. Then the journal does not name it.
@@ -355,12 +330,7 @@ class Topics(TopicCache):
 
     async def _load(self, check: bool, names: Iterable[str]) -> None:
         keys = self._keys
-        position, *reply = await self._storage.run(
-            script("load_topics"),
-            (keys.topics, keys.configs, keys.group_configs, keys.deleted, keys.versions, keys.lost, keys.needs,
-             keys.journal),
-            (self._position, int(check), LEVEL, *names),
-        )  # fmt: skip
+        position, *reply = await self._ask(int(check), LEVEL, *names)
         version = int(position.partition(b" ")[0])
         emptied = version == 0 < self._read_version and bool(self._topics)
         self.losses += emptied and not self._lost
@@ -377,40 +347,31 @@ class Topics(TopicCache):
                 "Redis was emptied, by FLUSHALL or a lost disk. All topics (%d) and groups are lost. fix: stop workers"
                 " and apps, and restore a backup. Until then, new records go to new topics.", len(self._topics),
             )  # fmt: skip
-        self._position = b""  # if a topic cannot be read, the cache is at no position
-        topics, deleted, *configs = map(parse_hash, reply[1:])
-        if reply[0]:
-            topics = dict.fromkeys(self._topics.keys() - topics.keys(), b"") | topics
-        for name, written in self._unread.items():
-            if written > version:  # this process has changed it after Redis has replied
-                topics.pop(name, None)
-        if configs and self.configs.read(*configs):
-            self._notify()  # groups read their configs when the topics have changed
-        self._deletions.note(deleted)
-        self._update(topics, self.configs.broker)
-        self._position, self._read_version = bytes(position), version
+        complete, changes, *others = reply
+        with self._moving_to(position):
+            topics, (deleted, *configs) = parse_changes(changes), map(parse_hash, others)
+            if complete:
+                topics = dict.fromkeys(self._topics.keys() - topics.keys()) | topics
+            for name, written in self._unread.items():
+                if written > version:  # this process has changed it after Redis has replied
+                    topics.pop(name, None)
+            if configs and self.configs.read(*configs):
+                self._notify()  # groups read their configs when the topics have changed
+            self._deletions.note(deleted)
+            self._update(topics, self.configs.broker)
+        self._read_version = version
 
-    def maybe_lost(self) -> None:
-        """Redis may have been emptied, for which there is no notification. End a stretched pause."""
-        if self._stretched > 1:
-            self.changed()
-
-    async def run(self) -> None:
-        """Reload after each notification, and every `metadata_refresh_ms`, stretched while it works. Never returns."""
-        lost = False
-        while True:
-            with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * self._stretched):
-                await self._changed.wait()
-            self._changed = anyio.Event()
-            try:
-                await self.reload(check=True)
-                lost, self._stretched = False, self.stretch()
-                await self._deletions.finish_abandoned()
-            except KafkaError as error:  # the connection logs an unreachable server
-                level = logging.ERROR if error.code in SERIOUS and not lost else logging.DEBUG
-                log.log(level, "The topics could not be reloaded: %s", error.message)
-                lost, self._stretched = lost or level == logging.ERROR, 1.0
-            await anyio.sleep(RELOAD_GAP_S)
+    async def _poll(self) -> bool:
+        try:
+            await self.reload(check=True)
+            self._reported = False
+            await self._deletions.finish_abandoned()
+        except KafkaError as error:  # the connection logs an unreachable server
+            level = logging.ERROR if error.code in SERIOUS and not self._reported else logging.DEBUG
+            log.log(level, "The topics could not be reloaded: %s", error.message)
+            self._reported |= level == logging.ERROR
+            return False
+        return True
 
     # --- private -------------------------------------------------------------------------------------------
 

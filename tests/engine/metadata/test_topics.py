@@ -257,7 +257,7 @@ async def test_simultaneous_deletions_raise_only_unknown_topic(storage, topics, 
 
 
 async def test_a_lost_list_of_topics_is_logged_once_by_running_workers(storage, topics, caplog, monkeypatch):
-    monkeypatch.setattr("redbroker.engine.metadata.topics.RELOAD_GAP_S", 0.001)
+    monkeypatch.setattr(topics, "gap_s", 0.001)
     await topics.create("orders")
     await storage.call(KEYS.topics, "DEL", KEYS.topics)
     async with running(topics.run):

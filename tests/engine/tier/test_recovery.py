@@ -17,7 +17,7 @@ from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.level import LEVEL, VERSIONS
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.metadata.topics import RELOAD_GAP_S
+from redbroker.engine.metadata.topics import Topics
 from redbroker.engine.metadata.workers import CLUSTER_ID
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.engine.slots import key_slot
@@ -561,7 +561,7 @@ async def test_workers_from_before_the_loss_do_not_prevent_a_recovery(valkey: An
         await copied_topic(worker, 5, TIERED)
         await write_snapshot(worker)
         await worker.workers.register("127.0.0.1", 9092, settings=[(CLUSTER_ID, worker.cluster_id)])
-        await asyncio.sleep(4 * RELOAD_GAP_S)  # otherwise the worker may notice the loss first
+        await asyncio.sleep(4 * Topics.gap_s)  # otherwise the worker may notice the loss first
         valkey.flush()
         async with Engine.open(Settings(storage_url=valkey.url)) as command:
             assert command.cluster_id != worker.cluster_id

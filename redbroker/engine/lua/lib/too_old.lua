@@ -1,4 +1,4 @@
--- too_old: returns an error if the data need a higher level than the caller has, see cluster/level.py.
+-- too_old: returns an error if the data need a higher level than the caller has, see metadata/level.py.
 --
 -- After this error, the storage of the caller refuses all commands.
 local function too_old(needs, level)

@@ -1,0 +1,119 @@
+"""Keeps the copy that a process has of topics, users, groups or transactional ids up to date.
+
+Each has a journal of its latest changes in Redis (lua/lib/journal.lua), and a script that reads it. The follower passes
+its position in the journal to this script, and gets the new position and what has changed. If the journal does not have
+all changes since then, everything is read: it was trimmed, or Redis has come back older or empty.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import anyio
+
+from redbroker.base.errors import KafkaError
+from redbroker.engine.scripts import script
+from redbroker.engine.stretch import Stretch, unstretched
+
+if TYPE_CHECKING:
+    from redbroker.engine.storage import Storage
+    from redbroker.settings.config import Settings
+
+NOWHERE = b""
+"""The position from which everything is read."""
+
+
+class Follower:
+    """The position of a copy in its journal. The script `reader` reads the journal, with these keys."""
+
+    def __init__(self, storage: Storage, reader: str, keys: tuple[bytes, ...]) -> None:
+        self._storage, self._reader, self._reader_keys = storage, reader, keys
+        self._position: bytes | int = NOWHERE
+        self._reading = anyio.Lock()
+        self._calls = 0  # of `_catch_up`
+        self._answered_calls = 0  # those that began before the latest read
+        self._read_error: KafkaError | None = None
+
+    async def _catch_up(self, read: Callable[[], Awaitable[None]], *, shared: bool = True) -> None:
+        """Call `read`, which uses `_ask` and `_moving_to`. Only one read runs at a time.
+
+        Calls during a read share the next one. Otherwise each would wait for its own timeout if Redis hangs.
+        """
+        self._calls += 1
+        call = self._calls
+        async with self._reading:
+            if call > self._answered_calls or not shared:
+                calls, error = self._calls, None
+                try:
+                    await read()
+                except KafkaError as failure:
+                    error = failure
+                self._answered_calls, self._read_error = calls, error
+            if self._read_error is not None:
+                raise self._read_error
+
+    def _ask(self, *args: str | int) -> Awaitable[Any]:
+        """Call the script. Its reply begins with the new position."""
+        return self._storage.run(script(self._reader), self._reader_keys, (self._position, *args))
+
+    @contextlib.contextmanager
+    def _moving_to(self, position: bytes | int) -> Iterator[None]:
+        """The block changes the copy. If it fails, the copy is at no position."""
+        self._position = NOWHERE
+        yield
+        self._position = position
+
+
+class NotifiedFollower(Follower, ABC):
+    """Reads after each notification, and every `metadata_refresh_ms` in case one was lost."""
+
+    gap_s = 0.0
+    """Pause between two reads, so that many changes cause only few of them."""
+
+    def __init__(self, storage: Storage, reader: str, keys: tuple[bytes, ...], settings: Settings) -> None:
+        super().__init__(storage, reader, keys)
+        self._settings = settings
+        self._changed = anyio.Event()
+        self.stretch: Stretch = unstretched
+        self._stretched = 1.0  # the factor of the present pause
+
+    def changed(self) -> None:
+        """Read soon, because another process has changed something."""
+        self._changed.set()
+
+    def maybe_lost(self) -> None:
+        """Redis may have been emptied, for which there is no notification. End a stretched pause."""
+        if self._stretched > 1:
+            self.changed()
+
+    async def run(self) -> None:
+        """Follow the changes. The pauses are stretched while the reads succeed. Never returns."""
+        self._stretched = self.stretch()
+        while True:
+            with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * self._stretched):
+                await self._changed.wait()
+            self._changed = anyio.Event()
+            self._stretched = self.stretch() if await self._poll() else 1.0
+            await anyio.sleep(self.gap_s)
+
+    @abstractmethod
+    async def _poll(self) -> bool:
+        """Read what has changed, or log why this has failed. Returns whether it has succeeded."""
+
+
+def parse_changes(reply: Sequence[Any]) -> dict[str, bytes | None]:
+    """The result of `values_of` in lua/lib/journal.lua. The value of a removed field is None."""
+    return {name.decode(): None if value == 0 else value for name, value in zip(reply[::2], reply[1::2], strict=True)}
+
+
+def apply_changes(table: dict[str, bytes], changes: Mapping[str, bytes | None]) -> dict[str, bytes]:
+    """Set and remove fields. Returns `table`."""
+    for name, value in changes.items():
+        if value is None:
+            table.pop(name, None)
+        else:
+            table[name] = value
+    return table
