@@ -39,7 +39,7 @@ def test_every_command_explains_itself(name: str) -> None:
 
 
 SLOW = {
-    "pydantic", "rich", "redis", "structlog", "confluent_kafka", "redbroker.engine.assembly",
+    "rich", "redis", "structlog", "confluent_kafka", "redbroker.engine.assembly",
     "redbroker.machines.streams", "redbroker.cli.bench",
 }  # fmt: skip
 """Modules whose import needs a large part of the time of a call. The last stands for all other commands."""

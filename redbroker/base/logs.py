@@ -1,6 +1,6 @@
 """Logs of a worker: standard library loggers, formatted by structlog as text or JSON, written to standard error.
 
-structlog is imported when the first line is logged, which makes a start without warnings faster.
+Only `configure` imports structlog, because most commands do not log.
 """
 
 from __future__ import annotations
@@ -20,19 +20,17 @@ FIELDS: dict[str, object] = {}
 """Fields of every log line of this process."""
 
 
-class LateHandler(logging.Handler):
-    """Writes to standard error. Creates its formatter for the first line."""
+class StderrHandler(logging.Handler):
+    """Writes to standard error."""
 
     def __init__(self, form: str) -> None:
         super().__init__()
-        self.form = form
+        self.form, self.formatter = form, _formatter(form)
 
     def format(self, record: logging.LogRecord) -> str:
         if record.name == "redbroker.audit":  # always JSON
             return json_for(sys.stderr, record.getMessage())
-        if self.formatter is None:
-            self.formatter = _formatter(self.form)
-        return self.formatter.format(record)
+        return super().format(record)
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
@@ -61,7 +59,7 @@ def json_for(stream: TextIO, text: str) -> str:
 def configure(form: str, level: str) -> None:
     """Send all loggers through one handler, as text or JSON, from this level on."""
     root = logging.getLogger()
-    root.handlers[:] = [LateHandler(form)]
+    root.handlers[:] = [StderrHandler(form)]
     root.setLevel(level.upper())
     for name in QUIET:
         logging.getLogger(name).setLevel(max(logging.WARNING, root.level))
@@ -76,7 +74,7 @@ def _printable_event(_logger: object, _method: str, event: MutableMapping[str, A
 def report(sentence: str) -> None:
     """Write an error of this command to standard error: as a sentence, or as JSON where logs are JSON."""
     handler = next(iter(logging.getLogger().handlers), None)
-    form = handler.form if isinstance(handler, LateHandler) else os.environ.get("REDBROKER_LOG_FORMAT", "")
+    form = handler.form if isinstance(handler, StderrHandler) else os.environ.get("REDBROKER_LOG_FORMAT", "")
     if "json" in form.lower():  # it may have quotes
         print(json.dumps({"event": sentence, "level": "critical", "logger": "redbroker"}), file=sys.stderr)
     else:

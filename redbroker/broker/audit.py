@@ -47,7 +47,6 @@ if TYPE_CHECKING:
 __all__ = ["Audit", "Event", "line_of_command", "line_of_note"]
 
 log = logging.getLogger("redbroker.audit")
-log.setLevel(logging.INFO)  # the setting log_level does not hide these lines
 
 FOLD_S = 10.0
 LINES_MAX = 1_000
@@ -79,6 +78,7 @@ class Audit:
     """The audit log of one worker or console. If `allowed` is True, it also contains the requests that were allowed."""
 
     def __init__(self, stored: StoredAudit | None = None, *, allowed: bool = False) -> None:
+        log.setLevel(log.level or logging.INFO)  # the setting log_level does not hide these lines
         self._stored, self.allowed = stored, allowed
         self.counts = dict.fromkeys(Event, 0)
         self._repeated: dict[tuple[tuple[str, str], ...], tuple[int, dict[str, str]]] = {}  # since the last flush

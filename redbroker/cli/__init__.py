@@ -24,8 +24,11 @@ import signal
 import sys
 from typing import NoReturn
 
+from redbroker.base.errors import KafkaError, UsageError
+from redbroker.base.logs import report
 from redbroker.cli import login
-from redbroker.cli.servers import server_of
+from redbroker.cli.application import run
+from redbroker.cli.habits import advice, check_pasted
 
 SHOWN_MAX = 250
 
@@ -36,21 +39,13 @@ def main(words: list[str] | None = None) -> NoReturn:
     login.remember({})
     try:
         if not all(map(str.isascii, given)):
-            from redbroker.cli.habits import check_pasted
-
             check_pasted(given)
         signal.signal(signal.SIGINT, signal.default_int_handler)  # `redbroker.__main__` ignores it during imports
-        if start := server_of(given):
-            start()
-        else:
-            from redbroker.cli.application import run  # typer needs longer than all of a command's own modules
-
-            try:
-                run(given)
-            except SystemExit as end:
-                if end.code == 2:
-                    _advise(end.__context__)
-                raise
+        run(given)
+    except SystemExit as end:
+        if end.code == 2 and (sentence := advice(end.__context__)):  # typer's error is about a word of Kafka's tools
+            report(sentence)
+        raise
     except KeyboardInterrupt:
         sys.exit(130)
     except BrokenPipeError:
@@ -62,20 +57,8 @@ def main(words: list[str] | None = None) -> NoReturn:
     sys.exit(0)
 
 
-def _advise(failure: BaseException | None) -> None:
-    """Add to typer's error what to type instead of a word of Kafka's tools."""
-    from redbroker.base.logs import report
-    from redbroker.cli.habits import advice
-
-    if sentence := advice(failure):
-        report(sentence)
-
-
 def _report(failure: Exception) -> int:
     """Print an expected failure as one sentence and return the exit code; raise anything else with its traceback."""
-    from redbroker.base.errors import UsageError
-    from redbroker.base.logs import report
-
     reason = expected(failure)
     notes = getattr(reason, "__notes__", ())
     report(". ".join([str(reason).removesuffix("."), *notes]) if notes else str(reason))
@@ -84,7 +67,6 @@ def _report(failure: Exception) -> int:
 
 def expected(failure: Exception) -> Exception:
     """Return the failure whose message is a sentence for the user. Raise `failure` if it is no such failure."""
-    from redbroker.base.errors import KafkaError, UsageError
     from redbroker.settings.config import SettingsError
 
     reason = failure

@@ -10,7 +10,6 @@ from typer.core import TyperCommand, TyperGroup
 from typer.main import get_command
 
 from redbroker.cli import login
-from redbroker.cli.plain_values import convert_without_pydantic
 
 COMMANDS = {
     "dev": "Run a broker with embedded storage: no Redis is needed. A second one on the same folder joins the first.",
@@ -52,7 +51,6 @@ def run(words: list[str]) -> None:
     root: Any = get_command(_without_commands(_Root))
     for name, summary in COMMANDS.items():
         root.add_command(TyperCommand(name, short_help=summary))
-    convert_without_pydantic(_params(root))
     root(words, prog_name="redbroker")
 
 
@@ -68,15 +66,9 @@ class _Root(TyperGroup):
 
 def _prepared(command: Any) -> Any:
     command.short_help = " ".join((command.help or "").partition("\n\n")[0].split())  # else, lists cut it off
-    convert_without_pydantic(_params(command))
     for inner in getattr(command, "commands", {}).values():
         _prepared(inner)
     return command
-
-
-def _params(command: Any) -> Any:
-    """All arguments and options, also `--help`."""
-    return command.get_params(typer.Context(command, help_option_names=HELP))
 
 
 def application(words: list[str]) -> typer.Typer:

@@ -37,9 +37,9 @@ def command(
 
     settings = settings_for(storage)
 
-    async def work() -> list[dict[str, Any]]:
-        from redbroker.client.producer.producer import Producer
+    from redbroker.client.producer.producer import Producer
 
+    async def work() -> list[dict[str, Any]]:
         async with connection_for(settings) as connection, Producer(connection, compression="none") as producer:
             topics = connection.engine.topics
             topic = await topics.create(f"redbroker-bench-{os.getpid()}-{time.time_ns() % 1_000_000}", partitions)

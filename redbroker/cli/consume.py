@@ -114,9 +114,9 @@ def command(
     if schemas is not None:
         printer, wanted = with_schemas(schemas, printer, wanted, output)
 
-    async def work(cluster: Cluster) -> None:
-        from redbroker.operations.records.reader import RETRY_S, Reader, log_ends
+    from redbroker.operations.records.reader import RETRY_S, Reader, log_ends
 
+    async def work(cluster: Cluster) -> None:
         topic = await find_topic(cluster, name)
         await cluster.require_readable(name)
         note(position.note)

@@ -54,10 +54,10 @@ def command(
 ) -> None:
     """Copy a topic with its configs and all current records to a new topic, but not those of open transactions."""
 
-    async def work(cluster: OverRedis) -> dict[str, Any]:
-        from redbroker.engine import Engine
-        from redbroker.operations.records.reader import Reader
+    from redbroker.engine import Engine
+    from redbroker.operations.records.reader import Reader
 
+    async def work(cluster: OverRedis) -> dict[str, Any]:
         topic = topic_named(cluster, source)
         starts = await resolve(cluster, topic, Position("start"), range(topic.partitions))
         ends = await readable_ends(cluster, topic)

@@ -11,8 +11,12 @@ from typing import Annotated
 
 import typer
 
-from redbroker.cli.servers import run_dev
+from redbroker.base.errors import UsageError
+from redbroker.cli.running import run, settings_for
 from redbroker.cli.worker import AdvertiseOption, HostOption, HttpPortOption, PortOption
+
+TIER_MS = 10_000
+"""Records are copied, and leave Redis, after so short a time that one can watch it."""
 
 
 def command(
@@ -32,4 +36,21 @@ def command(
     ] = None,
 ) -> None:
     """Run a broker with embedded storage: no Redis is needed. A second one on the same folder joins the first."""
-    run_dev(port=port, data_dir=data_dir, host=host, advertise=advertise, http_port=http_port, copies=copies, tier=tier)
+    storage = "embedded:" if data_dir is None else f"embedded:{data_dir}"
+    settings = settings_for(storage, port=port, host=host, advertise=advertise, http_port=http_port)
+    if tier is not None:
+        soon = {name: min(TIER_MS, getattr(settings, name)) for name in ("tier_upload_ms", "retention_check_ms")}
+        settings = settings.model_copy(update={"tier_url": tier.resolve().as_uri(), **soon})
+    if settings.workers > 1:
+        raise UsageError(
+            f"`redbroker dev` runs one worker, but workers = {settings.workers}; fix: unset it, or run"
+            f" `redbroker worker --storage {settings.storage_url}`."
+        )
+    if copies > 1:
+        from redbroker.cli.dev_cluster import serve_cluster
+
+        run(serve_cluster(settings, copies))
+        return
+    from redbroker.cli.serve import serve
+
+    run(serve(settings, dev=True))

@@ -141,9 +141,9 @@ def show_letter(
     settings = cluster_settings(storage)
     schemas = SchemaValues(settings)
 
-    async def work(cluster: Cluster) -> Letter:
-        from redbroker.operations.dead_letters.letters import letters, newest, span_of
+    from redbroker.operations.dead_letters.letters import letters, newest, span_of
 
+    async def work(cluster: Cluster) -> Letter:
         topic = await find_topic(cluster, name)
         span = await span_of(cluster, topic, chosen) if chosen else await newest(cluster, topic, 1)
         found = [letter async for letter in letters(cluster, topic, span)]
@@ -242,18 +242,18 @@ def resend(
         print(f"warning: {value} is empty, perhaps because a command before this one failed.", file=sys.stderr)
     settings = cluster_settings(storage)
 
-    async def plan(cluster: Cluster) -> int:
-        from redbroker.operations.dead_letters.letters import waiting_in
+    from redbroker.operations.dead_letters.letters import waiting_in
 
+    async def plan(cluster: Cluster) -> int:
         return len(chosen) or (await waiting_in(cluster, await find_topic(cluster, name)))[0]
 
     count = with_cluster(settings, plan)
     if not confirm(f"resend {counted(count, 'record')} of {name}", yes=yes, dry_run=dry_run):
         return
 
-    async def work() -> Resending:
-        from redbroker.operations.dead_letters.resending import Selection, resend
+    from redbroker.operations.dead_letters.resending import Selection, resend
 
+    async def work() -> Resending:
         async with sender_for(settings, name) as sender:
             with progress(f"resend {name}", total=count) as advance:
                 return await resend(

@@ -22,6 +22,7 @@ from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
 from redbroker.admin.moments import moment_text
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.cli.completion import topic_names
+from redbroker.cli.line_input import READ_BYTES, portions
 from redbroker.cli.output import print_json, progress
 from redbroker.cli.running import cluster_settings, connection_for, port_for, run
 from redbroker.cli.shared import Format, FormatOption, StorageOption, pairs
@@ -134,8 +135,6 @@ async def producer_for(settings: Settings, acks: str, codec: str) -> AsyncIterat
 
 async def pump(source: int, lines: Lines, name: str, cluster: Cluster, producer: AnyProducer, advance: Any) -> int:
     """Send everything from a file descriptor to the topic. Returns the number of records."""
-    from redbroker.cli.line_input import READ_BYTES, portions
-
     count, line, warned = 0, 1, ""
     records: list[tuple[int | None, Record]] = []
     deliveries: list[Any] = []  # of the first of these records

@@ -52,10 +52,10 @@ def list_queues(
     """List the queues: their jobs by state, their dead letters, and the age of the oldest unfinished job."""
     settings = settings_for(storage)
 
-    async def work(engine: Engine) -> None:
-        from redbroker.admin.over_redis import OverRedis
-        from redbroker.operations.queues import queue_names, queue_rows
+    from redbroker.admin.over_redis import OverRedis
+    from redbroker.operations.queues import queue_names, queue_rows
 
+    async def work(engine: Engine) -> None:
         async def read() -> list[dict[str, Any]]:
             return await queue_rows(engine, await queue_names(OverRedis(engine)))
 
@@ -84,9 +84,9 @@ def describe(
     and the configs of its group.
     """
 
-    async def work(engine: Engine) -> None:
-        from redbroker.operations.queues import next_delayed, queue_snapshot
+    from redbroker.operations.queues import next_delayed, queue_snapshot
 
+    async def work(engine: Engine) -> None:
         async def read() -> dict[str, Any]:
             seen = await queue_snapshot(engine, name)
             jobs = [

@@ -13,16 +13,19 @@ import shlex
 import signal
 import socket
 import time
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 import anyio
 
 from redbroker.base.logs import configure
 from redbroker.broker.listeners import console_mode, listeners_of, needs_no_login
+from redbroker.broker.server import Server
 from redbroker.cli.running import settings_for
 from redbroker.cli.tuning import tune
+from redbroker.console.hosting.hosting import behind_http_port, on_own_port
 from redbroker.engine import Engine
-from redbroker.engine.startup import wait_for_storage
+from redbroker.engine.startup import preload, wait_for_storage
 from redbroker.engine.storage_url import is_embedded, storage_name
 from redbroker.operations.wording import counted
 from redbroker.security.addresses import is_loopback
@@ -32,7 +35,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from redbroker.broker.listeners import Listener
-    from redbroker.broker.server import Server
     from redbroker.settings.config import Settings
 
 log = logging.getLogger("redbroker")
@@ -52,6 +54,7 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
     gc.disable()  # until all is imported
     configure(settings.log_format, settings.log_level)
     listeners_of(settings)  # a wrong setting is reported before the worker waits for the storage
+    preload_worker(settings)
     with anyio.CancelScope() as life:
         signals = Signals(life)
         async with contextlib.AsyncExitStack() as stack:
@@ -60,14 +63,10 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
                 log.warning(str(finding))
             console, proxy, address = None, None, ""
             if (mode := console_mode(settings, dev=dev)) != "off" and (dev or settings.http_port is not None):
-                from redbroker.console.hosting.hosting import behind_http_port, on_own_port  # a slow import
-
                 if settings.http_port is not None:
                     console, proxy = behind_http_port(settings, may_change=mode == "write")
                 elif needs_no_login(settings):
                     console, address = on_own_port(settings, may_change=mode == "write")
-            from redbroker.broker.server import Server  # an embedded server starts before this import
-
             server = Server(engine, settings, proxy)
             signals.server = server
             try:
@@ -88,6 +87,14 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
                 failed = None if http else (server.listeners[len(server.addresses) :] or server.listeners)[0]
                 raise port_error(group.exceptions[0], settings, failed) from None
     log.info("stopped")
+
+
+def preload_worker(settings: Settings) -> None:
+    """Import what the start needs, before a timeout runs."""
+    preload(settings)
+    if settings.http_port is not None:  # slow imports, which other workers do not need
+        for name in ("redbroker.broker.http.server", "redbroker.console.hosting.proxy", "prometheus_client"):
+            import_module(name)
 
 
 class Signals:

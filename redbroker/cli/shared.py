@@ -87,13 +87,9 @@ def with_engine(settings: Settings, work: Callable[[Engine], Awaitable[T]]) -> T
 
 def over_redis(settings: Settings, work: Callable[[OverRedis], Awaitable[T]]) -> T:
     """The same for the functions of administration."""
+    from redbroker.admin.over_redis import OverRedis
 
-    async def whole(engine: Engine) -> T:
-        from redbroker.admin.over_redis import OverRedis
-
-        return await work(OverRedis(engine))
-
-    return with_engine(settings, whole)
+    return with_engine(settings, lambda engine: work(OverRedis(engine)))
 
 
 def with_cluster(settings: Settings, work: Callable[[Cluster], Awaitable[T]]) -> T:

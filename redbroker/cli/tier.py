@@ -95,9 +95,9 @@ def check(
     Exit code 0: no record is lost. 3: records are lost, or will be. 1: the check failed.
     """
 
-    async def work(engine: Engine) -> Checked:
-        from redbroker.operations.tiering import check_bucket
+    from redbroker.operations.tiering import check_bucket
 
+    async def work(engine: Engine) -> Checked:
         with progress("checking", total=None, unit="objects") as advance:
             return await check_bucket(engine, topics or [], read=read, fix=fix, progress=advance)
 

@@ -6,7 +6,8 @@ from typing import Annotated
 
 import typer
 
-from redbroker.cli.servers import run_worker
+from redbroker.base.errors import UsageError
+from redbroker.cli.running import run, settings_for
 from redbroker.cli.shared import StorageOption
 
 PortOption = Annotated[int | None, typer.Option("--port", help="Kafka port; 0 takes a free one. Default 9092.")]
@@ -48,7 +49,16 @@ def command(
     listeners = tuple(listener) if listener else None
     if listeners and (port, host, advertise) != (None, None, None):
         raise typer.BadParameter("It replaces --host, --port and --advertise.", param_hint="--listener")
-    run_worker(
+    settings = settings_for(
         storage, port=port, host=host, advertise=advertise, listeners=listeners, http_port=http_port, rack=rack,
         workers=workers,
     )  # fmt: skip
+    if settings.listeners and (port, host) != (None, None):
+        raise UsageError("--host and --port have no effect if there are listeners; fix: write the address into them.")
+    if settings.workers > 1:
+        from redbroker.cli.worker_processes import run_workers
+
+        run_workers(settings)
+    from redbroker.cli.serve import serve
+
+    run(serve(settings))

@@ -28,9 +28,8 @@ from redbroker.broker.api import load
 from redbroker.broker.listeners import listeners_of
 from redbroker.cli import expected
 from redbroker.cli.running import run
-from redbroker.cli.serve import print_ready, serve
+from redbroker.cli.serve import preload_worker, print_ready, serve
 from redbroker.cli.worker_ports import settings_of_each
-from redbroker.engine.startup import preload
 
 if TYPE_CHECKING:
     from multiprocessing.context import ForkProcess
@@ -180,13 +179,9 @@ def run_workers(settings: Settings) -> None:
     logs.configure(settings.log_format, settings.log_level)
     workers = Workers(settings)
     load()
-    preload()
-    import redbroker.broker.server
-
+    preload_worker(settings)
     with suppress(ImportError):
         import uvloop  # noqa: F401
-    if settings.http_port is not None:
-        import redbroker.broker.http.server  # noqa: F401
     gc.freeze()  # so that the collector does not write to the memory that the workers share
     sys.exit(workers.run())
 

@@ -19,8 +19,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from redbroker.client.clock import Clock
 from redbroker.client.config import ClientConfig, configure, warn_once
+from redbroker.client.tracing import opentelemetry
 from redbroker.engine import Engine
 from redbroker.engine.audit.changes import this_user
+from redbroker.engine.startup import preload
 from redbroker.settings.config import Settings
 
 if TYPE_CHECKING:
@@ -58,6 +60,7 @@ class Connection:
             self.settings = storage
         else:
             _, self.settings = configure(ConnectionConfig, storage, None, settings)
+        preload(self.settings)  # a send of an app waits for the connection only for a limited time
         self._context: contextlib.AbstractAsyncContextManager[Engine] | None = None
         self._engine: Engine | None = None
 
@@ -71,6 +74,7 @@ class Connection:
     async def __aenter__(self) -> Connection:
         if self._engine is not None:
             raise RuntimeError("This connection is open already.")
+        opentelemetry()  # a slow import
         context = Engine.open(self.settings)
         self._engine = engine = await context.__aenter__()
         engine.changes.author, engine.changes.api = this_user(), self.api

@@ -105,7 +105,7 @@ class Engine:
         """Return a unique producer id."""
         return self.producer_ids.new()
 
-    # The parts are imported when an engine opens: importing its name stays cheap, and an embedded server starts first.
+    # The parts are imported when an engine opens: importing its name stays cheap.
 
     @classmethod
     @contextlib.asynccontextmanager

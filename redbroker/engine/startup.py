@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable
+from importlib import import_module
 from typing import TYPE_CHECKING, TypeVar
+
+import anyio.lowlevel
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.storage_url import embedded_directory, is_embedded
@@ -24,14 +28,19 @@ RETRY_S = 2.0
 T = TypeVar("T")
 
 
-def preload() -> None:
-    """Import what an engine needs, before this process forks others that open one."""
-    import redbroker.engine.assembly
-    import redbroker.engine.redis.storage  # noqa: F401
+def preload(settings: Settings) -> None:
+    """Import what an engine needs. Later, a slow disk would use up a timeout, and the server would get the blame."""
+    for name in ("assembly", "redis.storage", *["redis.embedded"] * is_embedded(settings.storage_url)):
+        import_module(f"redbroker.engine.{name}")
+    import_module("encodings.idna")  # for host names, as the next one
+    with contextlib.suppress(RuntimeError):  # the main thread has ended
+        import_module("concurrent.futures.thread")
 
 
 async def connect(settings: Settings, lifetime: Lifetime) -> RedisStorage:
     """Connect to every master. Start the embedded server first if `storage_url` asks for one."""
+    preload(settings)
+    await anyio.lowlevel.checkpoint()  # anyio imports its code for asyncio at its first use
     if is_embedded(settings.storage_url):
         url = await _start_embedded(settings, lifetime)
         no_login = dict.fromkeys(("storage_username", "storage_password_file", "credential_provider"))
@@ -49,11 +58,7 @@ async def _start_embedded(settings: Settings, lifetime: Lifetime) -> str:
 
     server = EmbeddedServer(embedded_directory(settings.storage_url))
     lifetime.at_end(server.leave)
-    starting = asyncio.create_task(server.start())
-    await asyncio.sleep(0)  # the task starts the server process, which loads its data during this import
-    import redbroker.engine.assembly  # noqa: F401
-
-    await starting
+    await server.start()
     lifetime.run(server.watch())
     return server.url
 

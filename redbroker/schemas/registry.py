@@ -13,7 +13,7 @@ import re
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote
 
@@ -26,6 +26,7 @@ __all__ = [
     "UnavailableError",
     "UnreadableError",
     "Written",
+    "client_library",
     "context_of",
     "library",
     "mock_client",
@@ -75,6 +76,14 @@ def library(name: str) -> Any:
         return importlib.import_module(name)
     except ImportError as error:
         raise ImportError(f"Schemas need further packages ({error}). Fix: {install_fix('schemas')}") from error
+
+
+@cache
+def client_library() -> Any:
+    """The package of Confluent's client, with the modules that a first request would import during its timeout."""
+    package = library("confluent_kafka.schema_registry")
+    with package.SchemaRegistryClient({"url": "http://127.0.0.1", "ssl.ca.location": False}):  # it does not connect
+        return package
 
 
 def mock_client(url: str | None = None) -> Any:

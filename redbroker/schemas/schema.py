@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar
 
-from redbroker.schemas.registry import Written, library
+from redbroker.schemas.registry import Written, client_library
 
 __all__ = ["Reader", "Schema", "json_text"]
 
@@ -27,7 +27,7 @@ class Schema(ABC):
     def __init__(self, text: str | None, subject: str | None, register: bool) -> None:
         if subject is not None and not (isinstance(subject, str) and subject):
             raise ValueError(f"subject = {subject!r} is wrong. Fix: pass a name, such as 'orders-value'.")
-        self._package = library("confluent_kafka.schema_registry")
+        self._package = client_library()
         self._text, self._subject, self._register = text, subject, register
 
     def _head(self, client: Any, subject: str) -> bytes:

@@ -19,7 +19,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from redbroker.base.logs import LateHandler
+from redbroker.base.logs import StderrHandler
 from redbroker.broker import server
 from redbroker.broker.server import Server
 from redbroker.cli.serve import addresses, print_ready
@@ -203,7 +203,7 @@ def _console() -> Iterator[str]:
 def _log() -> Iterator[str]:
     """The fields of a line in the log of workers."""
     parts = {"name": "redbroker", "levelname": "ERROR", "exc_info": (ValueError, ValueError(), None)}
-    line = LateHandler("json").format(logging.makeLogRecord(parts))
+    line = StderrHandler("json").format(logging.makeLogRecord(parts))
     return (f"log {place}: {kind}" for place, kind in _values("", orjson.loads(line)) if kind)
 
 

@@ -21,15 +21,14 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 from redbroker.admin.reports.applications import applications_of
 from redbroker.base.errors import KafkaError, raised
 from redbroker.engine.groups.group_types import owners_of
 from redbroker.engine.groups.maintenance import require_empty
+from redbroker.machines.later_group import LaterGroup
 from redbroker.machines.share_group import ShareGroup
-from redbroker.machines.streams.group import StreamsGroup, configured_with, partitions_of
-from redbroker.machines.streams.internal_topics import Status
 from redbroker.machines.subscriptions import resolve
 
 if TYPE_CHECKING:
@@ -39,6 +38,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.lag import GroupLag, Lag
     from redbroker.engine.groups.offsets import Committed
     from redbroker.machines.group import Group
+    from redbroker.machines.streams.group import StreamsGroup
 
 Snapshot = dict[str, Any]
 BACKLOG = ("waiting", "running", "retrying", "delayed")
@@ -55,7 +55,7 @@ async def offsets(engine: Engine, asked: Question) -> dict[str, Any] | None:
         return None
     begun = await committed(engine, asked.name, group)
     visible = [[*at, each.offset] for at, each in begun.items() if asked.sees_topic(at.topic)]
-    internal = sorted(filter(asked.sees_topic, group.topology.internal)) if isinstance(group, StreamsGroup) else []
+    internal = sorted(filter(asked.sees_topic, group.topology.internal)) if _is_streams(group) else []
     return {"share": isinstance(group, ShareGroup), "offsets": visible, "internal": internal}
 
 
@@ -160,10 +160,17 @@ def _assigned(group: Group, member: Any, rows: Iterable[Mapping[str, Any]], aske
     return found
 
 
+def _is_streams(group: Group) -> TypeGuard[StreamsGroup]:
+    """The modules of streams groups are only imported when one is read: each command would load them."""
+    return group.type == "streams" and not isinstance(group, LaterGroup)
+
+
 def _standby(group: Group, member: Any, asked: Question) -> dict[str, list[int]]:
     """The partitions of a member's standby tasks, by topic."""
-    if not isinstance(group, StreamsGroup) or not member.assigned.standby:
+    if not _is_streams(group) or not member.assigned.standby:
         return {}
+    from redbroker.machines.streams.group import partitions_of
+
     held = partitions_of(member.assigned.standby, group.sources())
     return {topic: numbers for topic, numbers in held.items() if asked.sees_topic(topic)}
 
@@ -173,8 +180,11 @@ def _problem(engine: Engine, group: Group, asked: Question) -> str | None:
 
     Most problems stop the application. So for an empty group, it is what the next member would find.
     """
-    if not isinstance(group, StreamsGroup):
+    if not _is_streams(group):
         return None
+    from redbroker.machines.streams.group import configured_with
+    from redbroker.machines.streams.internal_topics import Status
+
     problem = group.configured.problem
     if problem and not group.members:
         with contextlib.suppress(KafkaError):

@@ -68,6 +68,11 @@ async def serve(
 
     `secret`: a worker proves with it that it names the visitors. Then, the console waits until it can use the storage.
     """
+    if settings.tls_cert_file:  # else, these imports of the first checkup would block pages that wait for Redis
+        import cryptography.x509  # noqa: F401
+    if settings.tier_url:
+        with contextlib.suppress(ImportError):
+            import obstore  # noqa: F401
     if not secret:
         async with open_application(settings, may_change=may_change, of_worker=of_worker) as app:
             await run(listener, app, idle_s)

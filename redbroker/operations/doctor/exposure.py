@@ -12,11 +12,13 @@ from pathlib import Path
 from stat import S_IROTH
 from typing import TYPE_CHECKING
 
+from redbroker.broker.connections.tls import covers
 from redbroker.broker.listeners import Listener, listeners_of
 from redbroker.engine.redis.checks import Finding
 from redbroker.operations.wording import age
 from redbroker.security.addresses import is_loopback
 from redbroker.settings.config import Settings, SettingsError
+from redbroker.settings.pem import read_certificates
 from redbroker.settings.secret_files import SECRET_FILES
 
 if TYPE_CHECKING:
@@ -93,9 +95,6 @@ def check_files(settings: Settings) -> Iterable[Finding]:
 
 def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Iterable[Finding]:
     """Find certificates that end soon, or lack the advertised name of a listener."""
-    from redbroker.broker.connections.tls import covers
-    from redbroker.settings.pem import read_certificates
-
     for name in CERTIFICATES:
         file: Path | None = getattr(settings, name)
         if file is None:

@@ -6,6 +6,7 @@ If that is not possible, they stay bytes. So nothing here raises, and nothing wa
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import time
 from collections import Counter
@@ -71,6 +72,8 @@ class SchemaValues:
             FromHeader(head_of(data)) for each in records for part in PARTS
             if (data := _part_of(each, part)) and self._readers.is_missing(data)
         )  # fmt: skip
+        if missing and self._loading is None:
+            await asyncio.to_thread(_import_formats)
         end_s = math.inf if within_s is None else time.monotonic() + within_s
         while missing and self._now_s() - self._failed_s > PAUSE_S:
             if is_own := self._loading is None or self._loading.done():
@@ -128,6 +131,15 @@ def _chars(value: object) -> int:
     if isinstance(value, dict):
         return sum(map(_chars, value)) + sum(map(_chars, value.values()))
     return sum(map(_chars, value)) if isinstance(value, list) else len(value) if isinstance(value, str) else 0
+
+
+def _import_formats() -> None:
+    """Import what `_reader_of` needs. That must not count as time in which the registry has not responded."""
+    from redbroker.schemas import avro, json_schema, protobuf, protobuf_values  # noqa: F401
+
+    for kind in (avro.Avro, json_schema.JsonSchema, protobuf.Protobuf):
+        with contextlib.suppress(ImportError):  # it is reported if a record needs it
+            kind()
 
 
 def _reader_of(written: Written) -> Reader:
