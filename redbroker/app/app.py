@@ -26,10 +26,12 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 from typing_extensions import TypeVar
 
-from redbroker.app.app_schemas import AppSchemas
 from redbroker.app.calls.hooks import Hook, Hooks
+from redbroker.app.calls.runner import Runner
 from redbroker.app.calls.threads import keep_context
 from redbroker.app.config import AppConfig
+from redbroker.app.declarations.stream_sources import StreamSources
+from redbroker.app.declarations.typed_topic import DRAIN_S, TypedTopic
 from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
 from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.app.handlers.subscription import Subscription
@@ -39,18 +41,16 @@ from redbroker.app.jobs.own_process import OwnProcesses
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.runner import QueueRunner
 from redbroker.app.jobs.sent_job import SentJob
-from redbroker.app.own_topics import FOR_WORK
 from redbroker.app.retries import Retry
-from redbroker.app.runners import Runner
 from redbroker.app.sending.app_loop import NOT_RUNNING, AppLoop
 from redbroker.app.sending.blocking_sends import BlockingApp
 from redbroker.app.sending.handler_call import CURRENT, sends
 from redbroker.app.sending.outbox import Results
 from redbroker.app.streams.runner import StreamRunner
-from redbroker.app.streams.sources import StreamSources
 from redbroker.app.streams.topics import create_joined, prepare
-from redbroker.app.topics import AppTopics
-from redbroker.app.typed_topic import DRAIN_S, TypedTopic
+from redbroker.app.topics.app_schemas import AppSchemas
+from redbroker.app.topics.creation import AppTopics
+from redbroker.app.topics.own_topics import FOR_WORK
 from redbroker.app.values.encoding import Encoding, as_bytes, cached_serializer, encode_parts
 from redbroker.base.background import stop
 from redbroker.base.durations import Duration, in_ms

@@ -22,9 +22,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from redbroker.app.error_text import cause_of, traceback_of
 from redbroker.base.arguments import check_numbers, whole_number
 from redbroker.base.durations import Duration, in_seconds
+from redbroker.base.error_text import cause_of, traceback_of
 from redbroker.client.types import ConsumerRecord
 
 __all__ = [

@@ -15,7 +15,7 @@ import pytest
 
 from redbroker.app.app import RedBroker
 from redbroker.app.retries import Retry
-from redbroker.app.topics import AppTopics
+from redbroker.app.topics.creation import AppTopics
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection

@@ -13,10 +13,10 @@ import itertools
 from collections.abc import Coroutine, Iterable
 from typing import Any
 
+from redbroker.app.calls.batch_spans import processing_batch
 from redbroker.app.calls.log_fields import LogFields, of_record
 from redbroker.app.handlers.batch_context import BatchContext, BatchRecord
 from redbroker.app.handlers.batch_results import BatchResults
-from redbroker.app.handlers.batch_spans import processing_batch
 from redbroker.app.handlers.processor import RecordProcessor
 from redbroker.base.types import TopicPartition
 from redbroker.client.tracing import record_error

@@ -18,13 +18,13 @@ from typing import Any
 from redbroker.app.calls.context import Context
 from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.log_fields import LogFields, of_record
-from redbroker.app.error_text import LoggedTracebacks, cause_of, line_of
 from redbroker.app.handlers.commits import SubscriptionCommits
 from redbroker.app.handlers.subscription import DeclaredTopic, Subscription
 from redbroker.app.retries import History, headers_after, history_of, origin_of
 from redbroker.app.sending.copies import ByteSender, Sender, send_copy, send_to_dlq
 from redbroker.app.sending.outbox import Outbox
 from redbroker.base.earlier_names import logger_name
+from redbroker.base.error_text import LoggedTracebacks, cause_of, line_of
 from redbroker.base.retry_topics import retry_topic
 from redbroker.base.types import TopicPartition, record_name
 from redbroker.client.clock import Clock

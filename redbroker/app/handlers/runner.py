@@ -15,6 +15,7 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from redbroker.app.calls.runner import Runner
 from redbroker.app.handlers.batch_executor import BatchExecutor
 from redbroker.app.handlers.batch_processor import BatchProcessor
 from redbroker.app.handlers.commits import SubscriptionCommits
@@ -23,7 +24,6 @@ from redbroker.app.handlers.keyed_executor import KeyedExecutor
 from redbroker.app.handlers.processor import RecordProcessor
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import history_of
-from redbroker.app.runners import Runner
 from redbroker.app.sending.copies import Sender
 from redbroker.app.sending.outbox import Outbox
 from redbroker.app.values.schema_waits import WAITS, SchemaWaits

@@ -21,7 +21,6 @@ from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.log_fields import LogFields, of_job
 from redbroker.app.calls.processes.template import TemplateError
 from redbroker.app.calls.threads import Threads
-from redbroker.app.error_text import LoggedTracebacks, cause_of, line_of
 from redbroker.app.handlers.processor import Counts
 from redbroker.app.jobs.attempt import Attempt
 from redbroker.app.jobs.job import Job, TryAgain, wants_result
@@ -31,6 +30,7 @@ from redbroker.app.jobs.worker import ONLY
 from redbroker.app.retries import Retry, origin_of
 from redbroker.app.sending.copies import ByteSender, send_to_dlq
 from redbroker.base.earlier_names import logger_name
+from redbroker.base.error_text import LoggedTracebacks, cause_of, line_of
 from redbroker.base.types import record_name
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import opentelemetry, processing, record_error

@@ -11,7 +11,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from redbroker.app.error_text import cause_of
+from redbroker.base.error_text import cause_of
 from redbroker.client.serializers import JSON, serializer_for
 from redbroker.streams.values.serdes import Serde
 

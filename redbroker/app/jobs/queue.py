@@ -48,7 +48,7 @@ from redbroker.engine.shares.results import TTL_MS
 if TYPE_CHECKING:
     from uuid import UUID
 
-    from redbroker.app.handlers.handler_types import WorkerDecorator
+    from redbroker.app.calls.handler_types import WorkerDecorator
     from redbroker.app.jobs.job import Job
     from redbroker.app.jobs.levels import Priority
     from redbroker.app.jobs.options import QueueOptions

@@ -19,6 +19,7 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from redbroker.app.calls.runner import Runner
 from redbroker.app.jobs.dead_jobs import DeadJobs
 from redbroker.app.jobs.finished_jobs import FinishedJobs
 from redbroker.app.jobs.job import id_of, is_unique
@@ -29,7 +30,6 @@ from redbroker.app.jobs.membership import ShareMembership
 from redbroker.app.jobs.records import BatchDecoder
 from redbroker.app.jobs.repeated import repeated
 from redbroker.app.jobs.scheduler import Scheduler
-from redbroker.app.runners import Runner
 from redbroker.base.background import Tasks, stop
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError

@@ -6,17 +6,17 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from redbroker.app.error_text import LoggedTracebacks, cause_of, line_of
 from redbroker.app.retries import Headers, History, headers_after
 from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import logger_name
+from redbroker.base.error_text import LoggedTracebacks, cause_of, line_of
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import record_name
 from redbroker.client.types import ConsumerRecord, Sent
 
 if TYPE_CHECKING:
-    from redbroker.app.app_schemas import AppSchemas
     from redbroker.app.sending.app_loop import AppLoop
+    from redbroker.app.topics.app_schemas import AppSchemas
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.engine import Engine
 

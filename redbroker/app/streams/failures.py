@@ -10,9 +10,9 @@ import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from redbroker.app.error_text import LoggedTracebacks, cause_of, line_of
 from redbroker.app.retries import headers_after, history_of
 from redbroker.base.earlier_names import logger_name
+from redbroker.base.error_text import LoggedTracebacks, cause_of, line_of
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import record_name
 from redbroker.client.errors import BrokenBatchError

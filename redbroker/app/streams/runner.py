@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from redbroker.app.runners import Runner
+from redbroker.app.calls.runner import Runner
 from redbroker.app.streams.failures import StreamFailures
 from redbroker.app.streams.spans import StreamSpans
 from redbroker.app.streams.topics import has_earlier_version

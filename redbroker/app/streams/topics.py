@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.app.own_topics import FOR_WORK, complete, complete_for_work, for_dead_letters
 from redbroker.app.retries import FAILURE_BYTES_MAX
-from redbroker.app.topics import READABLE_BYTES
+from redbroker.app.topics.creation import READABLE_BYTES
+from redbroker.app.topics.own_topics import FOR_WORK, complete, complete_for_work, for_dead_letters
 from redbroker.engine.streams.applications import Applications
 from redbroker.streams.continuation import adopt
 from redbroker.streams.description import read_application

@@ -36,10 +36,10 @@ from redbroker.settings.config import Settings
 from redbroker.wire.records import iter_records, read_header
 
 if TYPE_CHECKING:
-    from redbroker.app.app_schemas import AppSchemas
+    from redbroker.app.calls.runner import Runner
     from redbroker.app.handlers.subscription import DeclaredTopic
     from redbroker.app.jobs.function import JobFunction
-    from redbroker.app.runners import Runner
+    from redbroker.app.topics.app_schemas import AppSchemas
     from redbroker.engine.memory.server import MemoryServer
     from redbroker.engine.metadata.topic import Topic
 

@@ -25,8 +25,8 @@ from redbroker.app.calls.threads import TEST_THREAD
 from redbroker.base.background import running_loop
 
 if TYPE_CHECKING:
+    from redbroker.app.calls.runner import Runner
     from redbroker.app.jobs.function import JobFunction
-    from redbroker.app.runners import Runner
     from redbroker.base.durations import Duration
     from redbroker.client.clock import ManualClock
     from redbroker.client.types import ConsumerRecord, Sent

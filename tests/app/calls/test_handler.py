@@ -14,8 +14,8 @@ import pytest
 
 from redbroker.app.calls.context import Context
 from redbroker.app.calls.handler import LATE_MAX, Handler
-from redbroker.app.error_text import line_of
 from redbroker.app.retries import History
+from redbroker.base.error_text import line_of
 from redbroker.client.clock import ManualClock
 
 if TYPE_CHECKING:

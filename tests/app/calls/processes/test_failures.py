@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 from redbroker import TryAgain
-from redbroker.app.error_text import cause_of, line_of, traceback_of
+from redbroker.base.error_text import cause_of, line_of, traceback_of
 from tests.support.children import children
 
 

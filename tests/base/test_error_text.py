@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from redbroker.app.error_text import LoggedTracebacks, cause_of, line_of, traceback_of
+from redbroker.base.error_text import LoggedTracebacks, cause_of, line_of, traceback_of
 
 
 class SilentError(Exception):

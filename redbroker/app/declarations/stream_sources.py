@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
 from typing_extensions import TypeVar
 
 from redbroker.app.config import AppConfig
+from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.sending.app_loop import AppLoop
 from redbroker.app.streams.distant_stores import DistantStores
 from redbroker.app.streams.failures import check_failures
-from redbroker.app.typed_topic import TypedTopic
 from redbroker.app.values.encoding import undeclared_serdes
 from redbroker.base.background import running_loop
 from redbroker.base.durations import Span

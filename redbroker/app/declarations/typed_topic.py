@@ -26,8 +26,8 @@ from redbroker.streams.values.serdes import OwnSerde, with_text
 if TYPE_CHECKING:
     from redbroker.app.app import RedBroker
     from redbroker.app.calls.context import Context
+    from redbroker.app.calls.handler_types import BatchDecorator, Decorator
     from redbroker.app.handlers.batch_context import BatchContext
-    from redbroker.app.handlers.handler_types import BatchDecorator, Decorator
     from redbroker.client.keywords import SubscriptionSettings
     from redbroker.settings.kafka_configs.values import ConfigValue
 

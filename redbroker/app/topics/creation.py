@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 
 from redbroker.app.handlers.subscription import DeclaredTopic, Subscription
 from redbroker.app.jobs.options import QueueOptions
-from redbroker.app.own_topics import FOR_WORK, complete, complete_for_work, for_dead_letters
 from redbroker.app.retries import FAILURE_BYTES_MAX
+from redbroker.app.topics.own_topics import FOR_WORK, complete, complete_for_work, for_dead_letters
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.retry_topics import retry_pattern
