@@ -52,8 +52,8 @@ async def serve(storage: str, job: str, **_: str) -> None:
     app = application(storage, job)
     async with app:
         await ended.wait()
-    if app.failure is not None:
-        raise app.failure
+    if (failure := app.health()["failure"]) is not None:
+        sys.exit(failure)
 
 
 if __name__ == "__main__":

@@ -32,6 +32,7 @@ __all__ = [
     "NEVER",
     "History",
     "Retry",
+    "earlier_attempts",
     "headers_after",
     "history_of",
     "origin_of",
@@ -141,6 +142,11 @@ def origin_of(record: ConsumerRecord) -> History:
     """
     found = history_of(record)
     return history_of(record._replace(headers=())) if found.due_ms else found._replace(attempts=0)
+
+
+def earlier_attempts(record: ConsumerRecord, topic: str) -> History:
+    """The attempts and the origin of a record that a subscription to `topic` reads there, or in a retry topic."""
+    return origin_of(record) if record.topic == topic else history_of(record)
 
 
 def headers_after(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import subprocess
 import threading
@@ -20,6 +21,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.settings.config import SettingsError
+from tests.support.apps import instance_of
 from tests.support.reading import committed
 from tests.support.servers import Server
 from tests.support.type_checker import mypy_report
@@ -46,7 +48,7 @@ async def test_a_failure_without_retry_and_dlq_stops_the_app_and_is_not_committe
     async with app:
         for number in range(3):
             await orders.send(Order(number))
-        await until(lambda: app.failure is not None)
+        await until(lambda: instance_of(app).failure is not None)
         health = app.health()
         assert not health["healthy"]
         assert health["failure"] == "no such customer"
@@ -119,7 +121,7 @@ async def test_after_sigterm_the_app_finishes_and_commits_its_records_and_leaves
         assert rest.split("\n")[:-1] == ["ended one", "left"]
         assert process.returncode == 0
         assert await committed(sender.connection, "workers") == {TopicPartition("work", 0): 1}
-        group = await sender.engine.groups.get("workers")
+        group = await sender.connection.engine.groups.get("workers")
         assert group is not None and not group.members
 
 
@@ -158,8 +160,8 @@ async def test_deleted_topics_are_created_again_as_declared(valkey: Server) -> N
         for name in ("work", "work.g.retry-1", "dead"):
             await topics.delete(name)
         await asyncio.gather(*(app.send("work", "x" * 1_048_000) for _ in range(3)))
-        await until(lambda: app.running[0].counts.dead == 3 or app.failure is not None)
-        assert app.failure is None
+        await until(lambda: instance_of(app).handlers[0].counts.dead == 3 or instance_of(app).failure is not None)
+        assert instance_of(app).failure is None
         made = topics.get("work"), topics.get("work.g.retry-1"), topics.get("dead")
         assert [each and (each.partitions, each.max_message_bytes) for each in made] == [
             (3, 1_048_588), (3, 134_225_920), (3, 134_225_920),
@@ -275,7 +277,7 @@ async def test_an_app_only_sends_even_if_it_is_started_twice(valkey: Server) -> 
 
     async def start() -> int:
         async with app.sending():
-            return len(app.working)
+            return len(instance_of(app).jobs)
 
     first, second = await asyncio.gather(start(), start(), return_exceptions=True)
     assert first == 0
@@ -334,3 +336,52 @@ def without_async() -> None:
 @pytest.mark.timeout(600)  # without its cache, mypy reads the whole package
 def test_a_program_passes_mypy_in_strict_mode(tmp_path: Path) -> None:
     assert mypy_report(PROGRAM, tmp_path) == "Success: no issues found in 1 source file\n"
+
+
+async def test_an_app_shows_only_the_names_that_are_promised() -> None:
+    promised = set(re.findall(r"^RedBroker\.([a-z]\w*)", (ROOT / "tests/interface/sdk.txt").read_text(), re.M))
+    app = RedBroker()
+    app.topic("orders").subscribe(group="billing")(print)
+    assert {name for name in dir(app) if name[0] != "_"} == promised
+    async with app.test():
+        assert {name for name in dir(app) if name[0] != "_"} == promised
+
+
+async def test_a_restart_keeps_nothing_of_the_run_before_it() -> None:
+    app, numbers = RedBroker(), [0, 1]
+    orders, own = app.topic("orders", value=int), app.connection
+    orders.subscribe(group="billing")(lambda order: order / numbers.pop(0))
+    async with app.test() as t:
+        with pytest.raises(ZeroDivisionError):
+            await t.send("orders", 1)
+        await until(lambda: app.health()["failure"])
+        first = instance_of(app)
+    assert app.connection is own
+    assert app.health()["failure"] == "division by zero"
+    async with app.test() as t:
+        assert instance_of(app) is not first
+        assert (app.health()["healthy"], app.counts()) == (True, ({}, {}))
+        await t.send("orders", 1)
+        assert app.health()["subscriptions"][0]["handled"] == 1
+
+
+async def test_a_second_start_leaves_the_app_as_it_runs() -> None:
+    app = RedBroker()
+    orders = app.topic("orders", value=int)
+    async with app.test() as t:
+        for again in (app, app.test()):
+            with pytest.raises(RuntimeError, match="running already"):
+                await again.__aenter__()
+        async with app.lifespan():
+            assert (await orders.send(1)).timestamp_ms == t.clock.now_ms()
+        assert await t.sent("orders") == [1]
+
+
+async def test_topics_and_contexts_have_their_app() -> None:
+    app, seen = RedBroker(), []
+    orders, mails = app.topic("orders", value=int), app.queue("mails")
+    orders.subscribe(group="billing")(lambda order, ctx: seen.append(ctx.app))
+    async with app.test() as t:
+        await t.send("orders", 1)
+    assert seen == [app] == [orders.app]
+    assert (app.topics["orders"], app.queues["mails"]) == (orders, mails)

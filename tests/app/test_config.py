@@ -10,14 +10,15 @@ from redbroker import Connection, RedBroker
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.settings.config import SettingsError
+from tests.support.apps import host_of, instance_of
 
 
 def test_settings_are_passed_to_producer_consumer_and_storage() -> None:
     app = RedBroker(
         "redis://localhost:1", compression_type="gzip", session_timeout_ms=7_000, key_prefix="shop", client_id="billing"
     )
-    assert app.config.given(ProducerConfig) == {"client_id": "billing", "compression": "gzip"}
-    assert app.config.given(ConsumerConfig) == {"client_id": "billing", "session_timeout_ms": 7_000}
+    assert host_of(app).config.given(ProducerConfig) == {"client_id": "billing", "compression": "gzip"}
+    assert host_of(app).config.given(ConsumerConfig) == {"client_id": "billing", "session_timeout_ms": 7_000}
     assert (app.connection.settings.key_prefix, app.connection.settings.storage_url) == ("shop", "redis://localhost:1")
 
 
@@ -37,7 +38,7 @@ def test_settings_without_effect_are_rejected(settings: dict[str, Any], message:
 
 def test_an_app_with_a_shared_connection_rejects_storage_settings() -> None:
     connection = Connection("redis://localhost:1")
-    assert RedBroker(connection, linger_ms=3).config.linger_ms == 3
+    assert host_of(RedBroker(connection, linger_ms=3)).config.linger_ms == 3
     with pytest.raises(SettingsError, match="key_prefix is a setting of the connection that an app shares"):
         RedBroker(connection, key_prefix="a")
 
@@ -47,7 +48,7 @@ async def test_settings_of_a_subscription_override_those_of_the_app() -> None:
     app.topic("orders", partitions=1).subscribe(group="a")(lambda order: None)
     app.topic("bills", partitions=1).subscribe(group="b", session_timeout_ms=8_000)(lambda bill: None)
     async with app.test():
-        configs = [each.consumer.config for each in app.running]
+        configs = [each.consumer.config for each in instance_of(app).handlers]
         assert [each.session_timeout_ms for each in configs] == [7_000, 8_000]
         assert {each.heartbeat_interval_ms for each in configs} == {500}
-        assert app._producer is not None and app._producer.config.delivery_timeout_ms == 900
+        assert instance_of(app).producer.config.delivery_timeout_ms == 900

@@ -33,6 +33,7 @@ from redbroker.engine.shares.results import Results
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from tests.interface.sdk import calls
 from tests.interface.settings import CLIENTS
+from tests.support.apps import host_of
 from tests.support.pyright import pyright
 from tests.support.servers import Server
 from tests.support.tools import fetched
@@ -73,7 +74,7 @@ def handle(value: Any) -> None: ...
 def subscription(**options: Any) -> Any:
     app = RedBroker()
     app.topic("t").subscribe(group="g", **options)(handle)
-    return app.subscriptions[0]
+    return host_of(app).declared.subscriptions[0]
 
 
 def worker(**options: Any) -> Any:
@@ -94,7 +95,7 @@ def job(way: str, name: str, duration: Any) -> float:
     queue, options = app.queue("q"), {name: duration}
 
     async def work() -> None:
-        times_ms.append(app.clock.now_ms())
+        times_ms.append(host_of(app).declared.sender.clock.now_ms())
 
     async def work_on(value: bytes) -> None:
         await work()

@@ -28,6 +28,7 @@ from redbroker.client.types import ConsumerRecord
 from redbroker.console.app import PARTS
 from tests.interface.commands import commands
 from tests.interface.stage import Stage, a_stage
+from tests.support.apps import host_of
 from tests.support.command import command
 from tests.support.servers import wait_until
 
@@ -117,7 +118,7 @@ def _recorded() -> Iterator[tuple[str, str]]:
             patch.setattr("redbroker.broker.metrics.exporter.free_disk_bytes", AsyncMock(return_value=1))  # if embedded
             patch.setattr("redbroker.cli.bench.SERIAL", 10)
             patch.setattr("redbroker.operations.mirror.mirror.STILL_S", 0)
-            patch.setattr(stage.app.schemas, "problems", lambda: {"Orders": "why"})
+            patch.setattr(host_of(stage.app).declared.sender.schemas, "problems", lambda: {"Orders": "why"})
             yield from _values("RedBroker.health ", stage.app.health())
             yield from _metrics(generate_latest(stage.metrics).decode())
             places = {"file": file, "worker": f"127.0.0.1:{stage.worker.port}", "url": stage.url, "shard": stage.shard}

@@ -39,10 +39,7 @@ INTERNAL = {
     "KeyContext": "__init__ is_by_clock timer",
     "Operation": "keep",
     "Producer": "async_class cancels_calls config sessions",
-    "Queue": "app begin keep_schedules options result_type schedules workers",
-    "RedBroker": "add calls clock config connection encode encode_bytes engine existing_topic failure"
-    " forget_parent hooks is_running loop only_queues only_sending queues results runners running schemas serdes"
-    " store streams subscriptions thread to_bytes topics under_test working",
+    "Queue": "app begin keep_schedules options result_type schedules sender workers",
     "SentJob": "__init__",
     "SessionWindows": "open_ms",
     "SettingsError": "__init__",

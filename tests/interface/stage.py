@@ -19,6 +19,7 @@ from redbroker.broker.server import Server as Worker
 from redbroker.broker.server import serving
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
+from tests.support.apps import instance_of
 from tests.support.certificates import Authority
 from tests.support.quorum import a_quorum
 from tests.support.servers import Server
@@ -78,8 +79,8 @@ async def _running(url: str, folder: Path) -> AsyncIterator[tuple[Worker, RedBro
         for job in ("hang", "fail"):
             await app.queues["Mails"].send(job)
         await until(lambda: _is_busy(app))
-        assert app.streams is not None
-        await app.streams.sizes.measure()
+        assert instance_of(app).streams is not None
+        await instance_of(app).streams.sizes.measure()
         _count(worker)
         yield worker, app, registry
 

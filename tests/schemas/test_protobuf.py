@@ -13,6 +13,7 @@ from redbroker import DeserializationError, Protobuf, RedBroker, SerializationEr
 from redbroker.client.differences import difference
 from redbroker.schemas.registry import Written
 from tests.clients.schemas import protobuf_cases
+from tests.support.apps import instance_of
 from tests.support.schemas import (
     BY_TOPIC,
     ORDER_TEXT,
@@ -93,7 +94,7 @@ async def test_a_registry_that_returns_only_the_text_needs_the_class(
             for name in app.topics:
                 await app.send_bytes(name, data + b"\x28\x01")  # with a newer field
             await until(lambda: seen and "Fix: pass the class to Protobuf(…)). Records of others wait" in caplog.text)
-        assert (seen, app.failure) == ([Order(7, 0)], None)
+        assert (seen, instance_of(app).failure) == ([Order(7, 0)], None)
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from typing import Any
 
 from redbroker import Job, JobError, RedBroker, Retry
 from redbroker.base.errors import KafkaError
+from tests.support.apps import instance_of
 from tests.system.faults.history import History
 from tests.system.faults.place import ATTEMPTS, LOCK_S, Place
 from tests.system.faults.queue_clients import OnPurpose, is_poison
@@ -47,8 +48,8 @@ async def function_runs(place: Place) -> None:
     app, _ = declared(place.storage, place.history)
     async with app:
         await place.stopped()
-    if app.failure is not None:
-        raise app.failure
+    if instance_of(app).failure is not None:
+        raise instance_of(app).failure
 
 
 async def function_sends(place: Place) -> None:

@@ -16,6 +16,7 @@ from redbroker.engine.streams import stored_task
 from redbroker.streams import batch_size
 from redbroker.streams.outputs.outputs import Outputs
 from redbroker.streams.stream import Stream
+from tests.support.apps import instance_of
 from tests.support.streams import send_together
 
 SECOND = timedelta(seconds=1)
@@ -98,8 +99,8 @@ async def test_one_large_value_does_not_make_all_batches_small(monkeypatch: pyte
     app.stream("in", partitions=1).group_by_key().aggregate(str, lambda value, text: text + 100 * "x")
     async with app.test() as t:
         await send_together(t, "in", [("a", "", 1) for _ in range(800)])
-        assert app.streams is not None
-        [running] = app.streams.tasks.values()
+        assert instance_of(app).streams is not None
+        [running] = instance_of(app).streams.tasks.values()
         assert running.commits.number < 20
 
 

@@ -14,6 +14,7 @@ from redbroker import RedBroker
 from redbroker.base.errors import KafkaError
 from redbroker.streams.continuation import adopt
 from redbroker.streams.description import Application
+from tests.support.apps import instance_of
 from tests.support.later_version import add_fields, lost_fields
 from tests.support.servers import Server
 from tests.support.streams import until_settled
@@ -82,7 +83,7 @@ async def test_old_and_new_processes_share_the_work(valkey: Server) -> None:
                 await until_settled(following)
                 counts = {key: count async for key, count in following.query("orders-by-user").items()}
                 assert counts == {f"u{number}": sent // 10 for number in range(10)}
-                assert following.failure is None
+                assert instance_of(following).failure is None
                 old = new.pop_all()
         await old.aclose()
 
@@ -124,8 +125,8 @@ async def test_an_app_with_state_stops_if_its_topic_gets_partitions(valkey: Serv
     async with topology(build, valkey.url) as app:
         await until_settled(app)
         await app.connection.engine.topics.grow("orders", 3)
-        await until(lambda: app.failure is not None, 10)
-    assert "had 2 partitions and now 3" in str(app.failure)
+        await until(lambda: instance_of(app).failure is not None, 10)
+    assert "had 2 partitions and now 3" in str(instance_of(app).failure)
 
 
 def test_a_new_store_beside_automatic_names_needs_a_name() -> None:

@@ -12,6 +12,7 @@ from redbroker.app.testing.app_test import AppTest
 from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import Append
 from redbroker.wire.records import Record, build_batch
+from tests.support.apps import instance_of
 from tests.support.streams import send_together
 from tests.support.waiting import until
 
@@ -58,7 +59,7 @@ async def test_by_default_the_app_stops_before_the_record() -> None:
         with pytest.raises(KafkaError, match=r"repartition-1:0:1 cannot be processed: ZeroDiv.* Fix: ") as raised:
             await send_together(t, "in", [("a", 1, 1), ("a", 0, 2), ("a", 1, 3)])
         assert not raised.value.retriable
-        await until(lambda: app.failure is raised.value)
+        await until(lambda: instance_of(app).failure is raised.value)
         assert await results(t) == [("a", 1.0)]
         assert not app.health()["healthy"]
 

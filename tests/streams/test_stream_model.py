@@ -9,7 +9,6 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from copy import copy
 from functools import cache
 from itertools import chain, groupby
 from pathlib import Path
@@ -17,10 +16,9 @@ from typing import Any
 
 import pytest
 
-from redbroker import RedBroker
+from redbroker import Connection, RedBroker
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
-from redbroker.streams.topology import Topology
 from tests.streams.kafka.catalogue import CATALOGUE
 from tests.streams.kafka.differences import adjusted, is_compared
 from tests.streams.kafka.driver import Driver
@@ -28,7 +26,7 @@ from tests.support.servers import Server
 
 FILES = sorted(Path(__file__).with_name("kafka").glob("*.json"))
 SETTINGS = Settings()
-APP = RedBroker(application_id="app")
+CONNECTION = Connection()  # to read the settings each time takes longer than a test
 END_MS = 1_000_000
 """Later than all records."""
 VERSIONED = re.compile(r"(stream-table join=\w+ right_history=\d+$|table-table|table-aggregate|foreign-key)").match
@@ -59,8 +57,7 @@ TOPOLOGIES = [
 def build(engine: Engine, topology: str) -> Driver:
     kind, *words = topology.split()
     arguments = {name: int(value) if value.isdigit() else value for name, value in (word.split("=") for word in words)}
-    app = copy(APP)  # to read the settings each time takes longer than a test
-    app.topology, app.topics = Topology(), {}
+    app = RedBroker(CONNECTION, application_id="app")
     return Driver(engine, app, CATALOGUE[kind](app, **arguments))
 
 

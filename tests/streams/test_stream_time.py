@@ -12,6 +12,7 @@ import orjson
 from redbroker import RedBroker
 from redbroker.streams.operators.process import KeyContext
 from redbroker.streams.stream_time import Limit, StreamTime
+from tests.support.apps import instance_of
 from tests.support.engines import records_in
 from tests.support.signs import until_called
 from tests.support.waiting import until
@@ -120,8 +121,8 @@ async def test_a_task_that_is_behind_holds_the_time_back(app: RedBroker) -> None
         for at in (10, 20, 1000):
             await app.topics["orders"].send({"user": "u" if at < 100 else "v", "at": at}, partition=1)
         await until(lambda: records_in(t.engine, "test-repartition-1"))
-        assert app.streams is not None
-        await until_called(app.streams._upstream, "refresh", 5)
+        assert instance_of(app).streams is not None
+        await until_called(instance_of(app).streams._upstream, "refresh", 5)
         assert await t.records("out") == []
         free.set()
         await t.settle()

@@ -12,6 +12,7 @@ import pytest
 
 from redbroker import RedBroker
 from redbroker.streams.operators import foreign_key
+from tests.support.apps import instance_of
 from tests.support.engines import records_in
 from tests.support.servers import Server
 from tests.support.streams import send_together, until_settled
@@ -72,7 +73,7 @@ async def test_a_crash_while_a_change_is_sent_repeats_nothing(valkey: Server, mo
         await until_settled(app)
         await asyncio.gather(*(app.send("orders", {"by": "c0"}, key=f"o{number}") for number in range(50)))
         await until_settled(app)
-        assert await records_in(app.engine, "named") == 50
+        assert await records_in(app.connection.engine, "named") == 50
     advance = foreign_key.Referenced.advance
 
     async def fail(self: Any, now_ms: int) -> bool:
@@ -88,7 +89,7 @@ async def test_a_crash_while_a_change_is_sent_repeats_nothing(valkey: Server, mo
                 await until_settled(app)
     async with shop(valkey.url) as app:
         await until_settled(app)
-        assert await records_in(app.engine, "named") == 100
+        assert await records_in(app.connection.engine, "named") == 100
         assert await rows(app, "cities") == {"Rome": 0, "Oslo": 50}
 
 
@@ -119,7 +120,7 @@ async def test_tasks_do_not_wait_for_themselves() -> None:
         assert await rows(app, "staff") == {"Ann": 2}
         await t.send("people", {"name": "Eve", "chief": None}, key="1")
         assert await rows(app, "staff") == {"Ann": 0, "Eve": 2}
-        assert app.streams is not None
-        limits = {name: task.time.limit_ms for (name, _), task in app.streams.tasks.items()}
+        assert instance_of(app).streams is not None
+        limits = {name: task.time.limit_ms for (name, _), task in instance_of(app).streams.tasks.items()}
     assert limits["people"] == math.inf
     assert limits["staff-repartition-1"] < math.inf

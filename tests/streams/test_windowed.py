@@ -11,6 +11,7 @@ from redbroker import Connection, KafkaError, RedBroker, WindowedKey, hopping, s
 from redbroker.streams.operators import key_windows, time_windows
 from redbroker.streams.stores import cache, window_store
 from redbroker.streams.windows import Windows
+from tests.support.apps import instance_of
 from tests.support.reading import reader, records
 from tests.support.servers import Server
 from tests.support.streams import send_together, until_settled
@@ -38,7 +39,7 @@ async def test_late_records_are_counted_and_sent_to_a_topic() -> None:
         assert late == [(b"b", b"5", 9)]  # the stream time 15 is the end 10 and 5 of grace
         found = {record.key: (record.value, record.timestamp_ms) for record in await t.records("counts")}
         assert found == {WindowedKey("a", 0, 10): (2, 9), WindowedKey("a", 10, 20): (2, 15)}
-        [task] = app.streams.tasks.values()  # type: ignore[union-attr]
+        [task] = instance_of(app).streams.tasks.values()  # type: ignore[union-attr]
         assert [task.counts.total["counts", event] for event in ("late", "skipped")] == [1, 1]
 
 

@@ -307,6 +307,7 @@ async def sdk_app(config: dict[str, Any], leaving: threading.Event) -> None:
     from redbroker.base.errors import KafkaError
     from redbroker.base.types import TopicPartition
     from redbroker.client.types import OffsetAndMetadata
+    from tests.support.apps import instance_of
 
     app = RedBroker(
         config["storage"],
@@ -321,7 +322,7 @@ async def sdk_app(config: dict[str, Any], leaving: threading.Event) -> None:
 
     assignment = AssignmentWriter()
     async with app:
-        [running] = app.running
+        [running] = instance_of(app).handlers
         commit = running.consumer.commit
 
         async def commit_and_write(offsets: dict[TopicPartition, OffsetAndMetadata], **how: Any) -> None:
@@ -335,8 +336,8 @@ async def sdk_app(config: dict[str, Any], leaving: threading.Event) -> None:
         running.consumer.commit = commit_and_write  # type: ignore[method-assign,assignment]
         while not leaving.is_set():
             assignment.update([one.partition for one in running.consumer.assignment()])
-            if app.failure is not None:
-                raise app.failure
+            if instance_of(app).failure is not None:
+                raise instance_of(app).failure
             await asyncio.sleep(0.02)
 
 

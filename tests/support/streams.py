@@ -12,6 +12,7 @@ from redbroker.app.testing.app_test import AppTest
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Read
 from redbroker.wire.records import Record, build_batch, iter_records
+from tests.support.apps import instance_of
 from tests.support.waiting import until
 
 
@@ -44,9 +45,9 @@ async def until_settled(app: RedBroker, timeout_s: float = 30) -> None:
     """Wait until this process has all partitions, and has processed all records. Raises what has stopped the app."""
 
     async def is_settled() -> bool:
-        assert app.streams is not None
+        assert instance_of(app).streams is not None
         try:
-            return await app.streams.is_settled()
+            return await instance_of(app).streams.is_settled()
         except KafkaError as error:
             if not error.retriable and error.code is not ErrorCode.STALE_MEMBER_EPOCH:
                 raise

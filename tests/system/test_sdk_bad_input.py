@@ -26,6 +26,7 @@ from redbroker.base.errors import ErrorCode
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.client.types import ConsumerRecord
+from tests.support.apps import instance_of
 from tests.support.errors import raises_code
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -98,9 +99,9 @@ async def test_an_undecodable_record_stops_the_app(valkey: Server, other: Connec
     async with app:
         for value in (b"1", b"\xff{", b"3"):
             await app.send_bytes("work", value)
-        await until(lambda: app.failure is not None)
+        await until(lambda: instance_of(app).failure is not None)
         assert "The value of work:0:1" in app.health()["failure"]
-        assert any("undecodable" in note for note in app.failure.__notes__)
+        assert any("undecodable" in note for note in instance_of(app).failure.__notes__)
     assert await committed(other) == 1
 
 
@@ -125,7 +126,9 @@ async def test_a_failed_send_in_a_handler_is_in_its_dead_letter(valkey: Server, 
     async with app:
         for text in texts:
             await app.send("work", text)
-        await until(lambda: app.running[0].counts.dead == 3 and app.running[0].counts.handled == 2)
+        await until(
+            lambda: instance_of(app).handlers[0].counts.dead == 3 and instance_of(app).handlers[0].counts.handled == 2
+        )
         assert app.health()["healthy"]
     assert await committed(other) == 5
     assert len(await stored(other, "results")) == 2
@@ -157,8 +160,8 @@ async def test_a_record_of_the_maximum_size_fits_into_the_dead_letter_topic(
         await work.send(value, headers=headers)
         with pytest.raises(DeliveryError, match=r"exceeds max\.message\.bytes of work"):
             await work.send(value + b"v" * 200, headers=headers)
-        await until(lambda: app.running[0].counts.dead == 1 or app.failure is not None)
-        assert app.failure is None
+        await until(lambda: instance_of(app).handlers[0].counts.dead == 1 or instance_of(app).failure is not None)
+        assert instance_of(app).failure is None
     assert [record.value for record in await stored(other, "dead")] == [value]
 
 
@@ -400,9 +403,9 @@ async def test_a_commit_without_a_reply_raises_a_commit_error(silent: Server) ->
         silent.stop()
         await asyncio.sleep(2)
         with raises_code(ErrorCode.REQUEST_TIMED_OUT, match="default_api_timeout_ms"):
-            await app.running[0].consumer.commit({WORK: 1})
+            await instance_of(app).handlers[0].consumer.commit({WORK: 1})
         silent.cont()
-        assert app.failure is None
+        assert instance_of(app).failure is None
         await app.send("work", 1)
         await until(lambda: seen == [0, 1])
         assert app.health()["healthy"]

@@ -19,6 +19,7 @@ from redbroker.engine import Engine
 from redbroker.engine.log.log import Bounds
 from redbroker.settings.config import Settings
 from redbroker.streams.tasks.task import Task
+from tests.support.apps import instance_of
 from tests.support.servers import Server
 from tests.support.stream_process import a_process, counts, word_count
 from tests.support.unreliable import Unreliable
@@ -64,7 +65,7 @@ async def test_unreliable_connections(valkey: Server) -> None:
         await load.send(20)
         await unreliable.close()
         await load.check()
-        assert app.failure is None
+        assert instance_of(app).failure is None
 
 
 async def test_redis_loses_the_last_commits(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
@@ -80,7 +81,7 @@ async def test_redis_loses_the_last_commits(valkey: Server, caplog: pytest.LogCa
         valkey.commands(*(("RESTORE", key, 0, data, "REPLACE") for key, data in before.items()))
         await load.send(100)
         await load.check()
-        assert app.failure is None
+        assert instance_of(app).failure is None
     assert "begins again after its last commit" in caplog.text
 
 
@@ -122,14 +123,14 @@ async def test_redis_restarts_from_its_file() -> None:
             await asyncio.to_thread(server.restart)
             await sending
             await load.check()
-            assert app.failure is None
+            assert instance_of(app).failure is None
 
 
 async def test_processes_are_killed_and_paused(valkey: Server) -> None:
     """A paused process continues when others own its tasks. Its writes are rejected, and it joins again."""
     async with word_count(valkey.url) as app:
         load = Load(app)
-        runner: Any = app.streams
+        runner: Any = instance_of(app).streams
         await load.send(20)
         with a_process(valkey.url) as first:
             await until(lambda: len(runner.tasks) < 6, 20)  # some have moved
@@ -146,4 +147,4 @@ async def test_processes_are_killed_and_paused(valkey: Server) -> None:
             first.kill()
             await load.send(50)
             await load.check()
-        assert app.failure is None
+        assert instance_of(app).failure is None

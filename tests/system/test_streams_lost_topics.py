@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from redbroker import RedBroker
+from tests.support.apps import instance_of
 from tests.support.servers import Server
 from tests.support.stream_process import counts
 from tests.support.waiting import until
@@ -25,7 +26,7 @@ async def send(app: RedBroker, times: int) -> None:
     for _ in range(times):
         for word in WORDS:
             await app.send("words", word, key=word)
-    streams: Any = app.streams
+    streams: Any = instance_of(app).streams
     await until(streams.is_settled)
 
 
@@ -42,7 +43,7 @@ async def test_an_internal_topic_gets_the_partitions_that_it_had(valkey: Server)
 async def test_the_app_begins_anew_if_redis_loses_everything(valkey: Server) -> None:
     async with word_count(valkey.url) as app:
         await send(app, 1)
-        streams: Any = app.streams
+        streams: Any = instance_of(app).streams
         valkey.command("FLUSHALL")
         await until(lambda: not streams.tasks)
         await until(streams.is_settled)

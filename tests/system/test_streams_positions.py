@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from redbroker import Connection, Consumer, OffsetAndMetadata, Producer, RedBroker, TopicPartition
+from tests.support.apps import instance_of
 from tests.support.servers import Server
 from tests.support.truncation import save_log, truncate_log
 from tests.support.waiting import until
@@ -35,7 +36,7 @@ async def run(connection: Connection, **settings: Any) -> list[str]:
     app.topic("out", key=bytes, value=bytes)
     app.stream("in", key=bytes, value=bytes).to("out")
     async with app:
-        streams: Any = app.streams
+        streams: Any = instance_of(app).streams
         await until(streams.is_settled)
     async with Consumer(storage=connection, auto_offset_reset="earliest") as consumer:
         consumer.assign([TopicPartition("out", 0)])

@@ -1,1 +1,1 @@
-"""Calls the user's functions: in the event loop, in a thread or in a child process."""
+"""What the runners share: a supervisor for their tasks, and the chain around the user's functions (chain.py)."""

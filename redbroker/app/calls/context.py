@@ -7,22 +7,26 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.app.retries import History
 from redbroker.app.sending.blocking_sends import BlockingApp
-from redbroker.app.sending.handler_call import sends
+from redbroker.app.sending.handler_call import calls_of, sends
 from redbroker.client.types import ConsumerRecord, Sent
 
 if TYPE_CHECKING:
-    from redbroker.app.sending.copies import Sender
+    from redbroker.app.sending.app_loop import AppLoop
 
 __all__ = ["Context", "SendingContext"]
 
 
 class SendingContext:
-    """What the contexts of single records and of batches share."""
+    """What the contexts of single records and of batches share. `app` is the `RedBroker`, or None."""
 
     __slots__ = ("_send", "app", "group")
 
-    def __init__(self, group: str, send: Callable[..., Awaitable[Sent]], app: Sender | None) -> None:
+    def __init__(self, group: str, send: Callable[..., Awaitable[Sent]], app: Any) -> None:
         self.group, self._send, self.app = group, send, app
+
+    @property
+    def _calls(self) -> AppLoop | None:
+        return None if self.app is None else calls_of(self.app)
 
     @sends
     async def send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
@@ -39,9 +43,9 @@ class SendingContext:
     @property
     def blocking(self) -> BlockingApp:
         """The context for a plain function: `ctx.blocking.send("invoices", invoice, key=ctx.key)`."""
-        if self.app is None:
+        if (calls := self._calls) is None:
             raise RuntimeError("This context belongs to no app. Fix: test the handler with app.test().")
-        return BlockingApp(self.app, self)
+        return BlockingApp(calls, self)
 
 
 class Context(SendingContext):
@@ -63,7 +67,7 @@ class Context(SendingContext):
 
     def __init__(
         self, record: ConsumerRecord, origin: History, group: str, send: Callable[..., Awaitable[Sent]],
-        app: Sender | None = None,
+        app: Any = None,
     ) -> None:  # fmt: skip
         SendingContext.__init__(self, group, send, app)
         self.record, self.origin, self.attempt = record, origin, origin.attempts + 1

@@ -30,9 +30,11 @@ from redbroker.client.clock import Clock
 from redbroker.client.errors import as_exception
 
 if TYPE_CHECKING:
+    from redbroker.app.calls.processes.child import Child
+    from redbroker.app.calls.processes.pool import Processes
     from redbroker.app.sending.outbox import Results
 
-__all__ = ["Handler"]
+__all__ = ["Arguments", "Handler", "InChild"]
 
 Parameter = inspect.Parameter
 BY_POSITION = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
@@ -48,18 +50,26 @@ class Arguments(Protocol):
     def bind(self, arguments: Any, job: Any) -> tuple[list[Any], dict[str, Any]]: ...
 
 
+class InChild(Protocol):
+    """A function that runs in child processes, with its plain hooks: `ChildFunction`."""
+
+    processes: Processes
+
+    async def run(self, child: Child, context: Any) -> Any: ...
+
+
 class Handler:
     """A user's function for one record.
 
     Raises TypeError if it cannot be called with a value and a `kind` of context, or if it is a generator.
     `is_cancelled` returns whether the app cancelled the current task. `hooks` run around each call, and get the
-    context. Several handlers can share their `threads`.
+    context. Several handlers can share their `threads`. With `in_child`, calls run there instead.
     """
 
     def __init__(
         self, function: Callable[..., Any], timeout_s: float | None = None, clock: Clock | None = None,
         is_cancelled: Callable[[], bool] = lambda: True, kind: type = Context, *, signature: Arguments | None = None,
-        hooks: Sequence[Hook] = (), threads: Threads | None = None,
+        hooks: Sequence[Hook] = (), threads: Threads | None = None, in_child: InChild | None = None,
     ) -> None:  # fmt: skip
         self.name = getattr(function, "__qualname__", type(function).__qualname__)
         if not callable(function):
@@ -77,17 +87,13 @@ class Handler:
             needs_context = 1 in self._positions or 1 in self._names.values()
         else:
             needs_context = signature.needs_job
-        self.needs_context = needs_context or bool(hooks)
-        """Whether the function has a parameter for the context, or there are hooks."""
+        self.needs_context = needs_context or bool(hooks) or in_child is not None
+        """Whether the function has a parameter for the context, or hooks or a child need it."""
         self._bind = self._by_signature if signature is None else signature.bind
         self._loop_hooks = [each for each in hooks if self._async or each.is_async]
         self._plain_hooks = [each for each in hooks if each not in self._loop_hooks]
         self._is_bare = not (timeout_s or self._loop_hooks)  # then a call needs no context managers
-        self._threads = threads or Threads()
-
-    def close(self) -> None:
-        """End the threads of a function that is not async."""
-        self._threads.close()
+        self._threads, self._in_child = threads or Threads(), in_child
 
     @property
     def is_async(self) -> bool:
@@ -146,6 +152,8 @@ class Handler:
     # --- inside --------------------------------------------------------------------------------------------------
 
     async def _call(self, value: Any, context: Any) -> Any:
+        if self._in_child is not None:
+            return await self._call_in_child(self._in_child, context)
         args, kwargs = self._bind(value, context)
         if self._async:
             if uses_django():
@@ -153,6 +161,18 @@ class Handler:
             return await self._function(*args, **kwargs)
         result = await self._threads.run(with_connections, self._call_plain, args, kwargs, context)
         return await result if inspect.isawaitable(result) else result  # an async function in a wrapper that is not
+
+    async def _call_in_child(self, function: InChild, context: Any) -> Any:
+        """The time limit does not include the start of a child: its hooks may take longer than a call."""
+        call, loop = CURRENT.get(), asyncio.get_running_loop()
+        limit, left_s = None if call is None else call.limit, 0.0
+        if limit is not None:
+            left_s = (limit.when() or 0) - loop.time()
+            limit.reschedule(None)
+        async with function.processes.child() as child:
+            if limit is not None:
+                limit.reschedule(loop.time() + left_s)
+            return await function.run(child, context)
 
     async def _call_in_hooks(self, value: Any, context: Any) -> Any:
         """Hooks see the end of the time limit as the error that it is for the job."""

@@ -3,7 +3,7 @@
     logging.basicConfig(format="%(topic)s/%(partition)d/%(offset)d attempt %(attempt)d: %(message)s")
     structlog.configure(processors=[add_log_fields, …])
 
-Importing this module wraps two methods of `logging`. Its own hook, a record factory, would break programs:
+The first app of a process wraps two methods of `logging`. Its own hook, a record factory, would break programs:
 
     Logger.makeRecord     adds the fields after `extra=`, which raises KeyError for what a factory has set
     PercentStyle.format   has values for fields that are missing. So other records need no attributes, which JSON
@@ -21,13 +21,13 @@ from collections.abc import Callable, MutableMapping
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from redbroker.app.retries import history_of, origin_of
+from redbroker.app.retries import earlier_attempts
 from redbroker.base.background import running_loop
 
 if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
 
-__all__ = ["LogFields", "add_log_fields", "log_fields", "of_job", "of_record"]
+__all__ = ["LogFields", "add_log_fields", "log_fields", "of_record", "wrap_logging"]
 
 Event = TypeVar("Event", bound=MutableMapping[str, Any])
 
@@ -55,15 +55,12 @@ class LogFields:
 CURRENT: ContextVar[LogFields | None] = ContextVar("redbroker_log_fields", default=None)
 
 
-def of_record(record: ConsumerRecord, topic: str, group: str) -> dict[str, Any]:
-    """The fields of a handler that subscribes to `topic`. A retry has the place of the original record."""
-    origin = origin_of(record) if record.topic == topic else history_of(record)
+def of_record(record: ConsumerRecord, topic: str, group: str, attempt: int | None = None) -> dict[str, Any]:
+    """The fields of an `attempt` at a job, or of a handler of `topic`. A retry has the place of the original record."""
+    if attempt is not None:
+        return dict(zip(OUTSIDE, (record.topic, record.partition, record.offset, group, attempt), strict=True))
+    origin = earlier_attempts(record, topic)
     return dict(zip(OUTSIDE, (origin.topic, origin.partition, origin.offset, group, origin.attempts + 1), strict=True))
-
-
-def of_job(record: ConsumerRecord, queue: str, attempt: int) -> dict[str, Any]:
-    """The fields of a job. The group has the name of its queue."""
-    return dict(zip(OUTSIDE, (record.topic, record.partition, record.offset, queue, attempt), strict=True))
 
 
 def log_fields() -> dict[str, Any]:
@@ -84,7 +81,9 @@ def add_log_fields(_logger: object, _method: str, event: Event) -> Event:
     return event
 
 
-def _wrap_logging() -> None:
+@functools.cache
+def wrap_logging() -> None:
+    """Let log records and formats have the fields from now on."""
     make_record, format_record = logging.Logger.makeRecord, logging.PercentStyle.format
 
     @functools.wraps(make_record)
@@ -107,6 +106,3 @@ def _wrap_logging() -> None:
 
     logging.Logger.makeRecord = with_fields  # type: ignore[method-assign]
     logging.PercentStyle.format = with_defaults  # type: ignore[method-assign,assignment]
-
-
-_wrap_logging()

@@ -1,26 +1,49 @@
-"""What an app and its test know of the runners of subscriptions, queues and streams."""
+"""What the runners of subscriptions, queues and streams share: start, first failure, and drain."""
 
 from __future__ import annotations
 
+import asyncio
 from abc import ABC, abstractmethod
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 
-from redbroker.client.types import ConsumerRecord
+from redbroker.app.calls.supervisor import Supervisor
 
 __all__ = ["Runner"]
 
 
 class Runner(ABC):
-    """Runs a subscription, the worker of a queue, or all streams of an app."""
+    """Runs a subscription, the worker of a queue, or all streams of an app. It runs once.
+
+    `member` is open while it runs: its consumer, if it has one.
+    """
+
+    def __init__(self, member: AbstractAsyncContextManager[Any] | None = None) -> None:
+        self._member, self._supervisor = nullcontext() if member is None else member, Supervisor()
+
+    async def run(self) -> None:
+        """Work until cancelled, or until a task fails; then drain, and leave the group. Raises what stopped it."""
+        async with self._member:
+            for task in self._start_tasks():
+                task.add_done_callback(lambda _: self._supervisor.ended.set())
+            try:
+                await self._supervisor.ended.wait()
+                self._supervisor.check()
+            finally:
+                await self._drain()
+
+    @abstractmethod
+    def _start_tasks(self) -> list[asyncio.Task[None]]:
+        """Start the tasks that read, commit and so on, with the supervisor. If one ends, so does the runner."""
+
+    @abstractmethod
+    async def _drain(self) -> None:
+        """Stop these tasks, finish the work that has begun, and store what is done."""
 
     @property
     @abstractmethod
     def failure_message(self) -> str:
         """The log line if `run` raises. The error follows it."""
-
-    @abstractmethod
-    async def run(self) -> None:
-        """Work until cancelled; then finish what has begun, and leave the group. Raises what stopped it."""
 
     @abstractmethod
     def health(self) -> dict[str, Any]:
@@ -43,9 +66,6 @@ class Runner(ABC):
     async def next_due_ms(self) -> int | None:
         """When something is due that the clock does not know. It may be in the past."""
         return None
-
-    def report_failures(self, failures: list[tuple[ConsumerRecord, Exception]]) -> None:  # noqa: B027
-        """Add each record whose handler fails to this list."""
 
     async def pause(self, is_paused: bool) -> None:  # noqa: B027
         """Begin no more jobs, or continue. Only queues do that."""

@@ -1,4 +1,4 @@
-"""The part of the app that declares streams and tables, and reads their stores."""
+"""The part of the app that declares streams and tables."""
 
 from __future__ import annotations
 
@@ -9,25 +9,17 @@ from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
 
 from typing_extensions import TypeVar
 
-from redbroker.app.config import AppConfig
 from redbroker.app.declarations.typed_topic import TypedTopic
-from redbroker.app.sending.app_loop import AppLoop
-from redbroker.app.streams.distant_stores import DistantStores
 from redbroker.app.streams.failures import check_failures
-from redbroker.app.values.encoding import undeclared_serdes
-from redbroker.base.background import running_loop
 from redbroker.base.durations import Span
-from redbroker.client.connection import Connection
-from redbroker.settings.config import SettingsError
 from redbroker.streams.flow import add_source
 from redbroker.streams.global_table import GlobalTable
-from redbroker.streams.query import Query, StoreReads, Stores
 from redbroker.streams.stream import Stream
 from redbroker.streams.table import Table, to_table, versioned_table
 from redbroker.streams.topology import OnFailure, Topology, checked_ms, wrong
-from redbroker.streams.values.serdes import Serde
 
 if TYPE_CHECKING:
+    from redbroker.app.declarations.declarations import Declarations
     from redbroker.settings.kafka_configs.values import ConfigValue
 
 __all__ = ["StreamSources"]
@@ -61,12 +53,9 @@ class TableOptions(GlobalTableOptions, total=False):
 class StreamSources(ABC):
     """The base of `RedBroker`, which sets these fields."""
 
-    config: AppConfig
-    connection: Connection
-    calls: AppLoop
     topics: dict[str, TypedTopic[Any, Any]]
     topology: Topology
-    _stores: Stores | None = None
+    _declared: Declarations
 
     @abstractmethod
     def topic(
@@ -169,41 +158,14 @@ class StreamSources(ABC):
         if (source := self.topology.sources.get(topic)) is not None:
             source.read_again(is_table, is_global, timestamp=timestamp, on_failure=on_failure, dlq=dlq)
         else:
-            add_source(self, topic, key, value, name=topic, timestamp=timestamp, is_table=is_table)
+            add_source(self._declared, topic, key, value, name=topic, timestamp=timestamp, is_table=is_table)
             source = self.topology.sources[topic]
             source.on_failure, source.dlq, source.is_global = failures, dlq, is_global
         key, value = declared.state_serdes  # if these keys have other bytes, they belong to other partitions
         value = self.topology.types.value if declared.is_untyped else value
-        return Stream(self, source.node, key, value, rekeyed=declared.has_own_keys)
-
-    def query(self, store: str) -> Query:
-        """Read a store of the app, from any process that has its `application_id`. See `redbroker.streams.query`.
-
-        total = await app.query("spend").get("u42")
-        """
-        if self.config.application_id is None:
-            raise SettingsError('A query needs the name of an app. Fix: RedBroker(…, application_id="fraud").')
-        return Query(self._open_stores, store)
-
-    def _open_stores(self) -> StoreReads:
-        engine = self.connection.engine
-        if self._stores is None or self._stores.engine is not engine:
-            self._stores = Stores(engine, self.application_id, self.topology)
-        if self.calls.loop in (None, running_loop()):
-            return self._stores
-        return DistantStores(self._stores, self.calls)
+        return Stream(self._declared, source.node, key, value, rekeyed=declared.has_own_keys)
 
     @property
     def application_id(self) -> str:
         """The setting `application_id`. Raises if it is missing."""
-        if self.config.application_id is None:
-            raise SettingsError('An app with streams needs a name. Fix: RedBroker(…, application_id="fraud").')
-        return self.config.application_id
-
-    def serdes(self, topic: str) -> tuple[Serde, Serde]:
-        """How `to` encodes keys and values for a topic."""
-        declared, results = self.topics.get(topic), self.topology.types.value.for_others()
-        if declared is None:
-            return undeclared_serdes(results)
-        key, value = declared.serdes
-        return key, results if declared.is_untyped else value
+        return self._declared.application_id

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Generic, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Protocol, Unpack, overload
 
 from typing_extensions import TypeVar
 
@@ -24,10 +24,10 @@ from redbroker.streams.values.any_value import ANY
 from redbroker.streams.values.serdes import OwnSerde, with_text
 
 if TYPE_CHECKING:
-    from redbroker.app.app import RedBroker
     from redbroker.app.calls.context import Context
     from redbroker.app.calls.handler_types import BatchDecorator, Decorator
     from redbroker.app.handlers.batch_context import BatchContext
+    from redbroker.app.sending.sender import Sender
     from redbroker.client.keywords import SubscriptionSettings
     from redbroker.settings.kafka_configs.values import ConfigValue
 
@@ -53,6 +53,14 @@ DRAIN_S = 10.0
 K = TypeVar("K", default=bytes)
 V = TypeVar("V", default=bytes)
 H = TypeVar("H", bound=Callable[..., Any])
+
+
+class Owner(Protocol):
+    """The part of `Declarations` that a topic uses."""
+
+    sender: Sender
+
+    def add_subscription(self, subscription: Subscription) -> None: ...
 
 
 def keywords_only(usage: str) -> Callable[[H], H]:
@@ -91,7 +99,7 @@ class TypedTopic(Generic[K, V]):
 
     def __init__(
         self,
-        app: RedBroker,
+        owner: Owner,
         name: str,
         key: type[K],
         value: type[V],
@@ -102,7 +110,8 @@ class TypedTopic(Generic[K, V]):
     ) -> None:
         check_topic_argument("name", name)
         partitions = None if partitions is None else whole_number("partitions", partitions)
-        self.app, self.name, self.partitions, self.configs = app, name, partitions, without_units(configs)
+        self._owner, self._sender, self._calls = owner, owner.sender, owner.sender.calls
+        self.app, self.name, self.partitions, self.configs = owner.sender.app, name, partitions, without_units(configs)
         self.new_partitions = partitions  # if the app creates the topic. None: as the settings say
         self.types = key, value
         is_unknown = value is bytes and (value_encoding.deserializer or value_encoding.schema)  # `value` is not set
@@ -129,9 +138,9 @@ class TypedTopic(Generic[K, V]):
         sent = await orders.send(Order(id=1), key="42")
         """
         if self.has_schemas:
-            await self.app.schemas.register(self.name)
+            await self._sender.schemas.register(self.name)
         key_bytes, value_bytes = self.encode(key, value)
-        return await self.app.store(self.name, value_bytes, key_bytes, headers, partition, timestamp_ms)
+        return await self._sender.store(self.name, value_bytes, key_bytes, headers, partition, timestamp_ms)
 
     @property
     def blocking(self) -> BlockingTopic[K, V]:
@@ -139,12 +148,12 @@ class TypedTopic(Generic[K, V]):
 
         orders.blocking.send(Order(id=1), key="42")
         """
-        return BlockingTopic(self)
+        return BlockingTopic(self._calls, self)
 
     @sends
     async def register_schemas(self) -> None:
         """Register the schemas of the topic now, not with its first record. Raises what `send` would raise for them."""
-        await self.app.schemas.register(self.name)
+        await self._sender.schemas.register(self.name)
 
     async def load_schemas(self, records: Sequence[ConsumerRecord]) -> None:
         """Wait for the schemas that `decode` needs for these records, also while the registry is unavailable."""
@@ -212,7 +221,7 @@ class TypedTopic(Generic[K, V]):
         """
 
         def register(handler: H) -> H:
-            self.app.add(
+            self._owner.add_subscription(
                 Subscription(
                     self,
                     group,

@@ -1,6 +1,6 @@
 """Runs the handlers of subscriptions.
 
-consumer ──► runner.py ──► keyed_executor.py ──► processor.py ──► calls/handler.py ──► the user's function
+consumer ──► runner.py ──► keyed_executor.py ──► processor.py ──► calls/chain.py ──► the user's function
                  │                                    └── it fails ──► retries.py
                  └── every 0.2 s ──► commits.py ──► consumer
 """

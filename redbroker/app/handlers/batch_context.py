@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from redbroker.app.calls.context import SendingContext
 from redbroker.app.calls.log_fields import LogFields, of_record
-from redbroker.app.retries import History, history_of, origin_of
+from redbroker.app.retries import History, earlier_attempts
 from redbroker.client.types import ConsumerRecord, Sent
-
-if TYPE_CHECKING:
-    from redbroker.app.sending.copies import Sender
 
 __all__ = ["BLOCK", "BatchContext", "BatchRecord"]
 
@@ -51,7 +48,7 @@ class BatchRecord:
     @property
     def origin(self) -> History:
         """Where the record was first sent."""
-        return origin_of(self.record) if self.record.topic == self._topic else history_of(self.record)
+        return earlier_attempts(self.record, self._topic)
 
     @property
     def attempt(self) -> int:
@@ -109,7 +106,7 @@ class BatchContext(SendingContext):
 
     def __init__(
         self, records: Sequence[BatchRecord], group: str, send: Callable[..., Awaitable[Sent]],
-        app: Sender | None = None,
+        app: Any = None,
     ) -> None:  # fmt: skip
         super().__init__(group, send, app)
         self.records = records

@@ -13,7 +13,6 @@ import itertools
 from collections.abc import Coroutine, Iterable
 from typing import Any
 
-from redbroker.app.calls.batch_spans import processing_batch
 from redbroker.app.calls.log_fields import LogFields, of_record
 from redbroker.app.handlers.batch_context import BatchContext, BatchRecord
 from redbroker.app.handlers.batch_results import BatchResults
@@ -42,16 +41,18 @@ class BatchProcessor(RecordProcessor):
         if subscription.topic.has_schemas:
             await subscription.topic.load_schemas(records)
         await self._confirm_session()
-        partition = TopicPartition(first.topic, first.partition)
         try:
-            with self._log_fields(first), processing_batch(records, subscription.group) as span:
-                async with self._commits.batch_delivery(partition, first.offset, records[-1].offset):
-                    await self._deliver_all(records, span)
+            await self._chain.attempt(self._deliver_marked, records, first, batch=records)
         finally:
             if self._outbox is not None:
                 self._outbox.finished.set()
 
     # --- inside --------------------------------------------------------------------------------------------------
+
+    async def _deliver_marked(self, records: list[ConsumerRecord], span: Any) -> None:
+        partition = TopicPartition(records[0].topic, records[0].partition)
+        async with self._commits.batch_delivery(partition, records[0].offset, records[-1].offset):
+            await self._deliver_all(records, span)
 
     async def _deliver(self, record: ConsumerRecord, span: Any) -> None:
         await self._deliver_all([record], span)
@@ -79,7 +80,7 @@ class BatchProcessor(RecordProcessor):
         topic, group = self._subscription.topic.name, self._subscription.group
         records = tuple(BatchRecord(decoded, topic, group) for _, decoded in batch)
         results = None if self._outbox is None else BatchResults(self._sender, self._outbox, records)
-        context = BatchContext(records, group, self._send if results is None else results.send, self._sender)
+        context = BatchContext(records, group, (results or self._sender).send, self._sender.app)
         raised = None
         try:
             try:
@@ -106,7 +107,7 @@ class BatchProcessor(RecordProcessor):
             if failed and results.records:  # they may contain results of the failed records
                 return [each for each, record in zip(batch, records, strict=True) if record.error is None]
             results.keep()
-        self.counts.handled += len(batch) - len(failed)
+        self._counts.handled += len(batch) - len(failed)
         return []
 
     async def _send_results(
@@ -122,7 +123,7 @@ class BatchProcessor(RecordProcessor):
 
         async def send(record: BatchRecord, value: Any) -> None:
             try:
-                await (self._send if results is None else results.of(record).send)(to, value, key=record.key)
+                await (self._sender if results is None else results.of(record)).send(to, value, key=record.key)
             except Exception as error:
                 record.error = error
 
@@ -134,7 +135,7 @@ class BatchProcessor(RecordProcessor):
         """`_retry` each record after its attempt."""
 
         async def retry(record: ConsumerRecord, attempt: int, error: Exception) -> None:
-            with self._log_fields(record):
+            with LogFields(of_record, record, self._subscription.topic.name, self._subscription.group):
                 await self._retry(record, attempt, error)
 
         await self._confirm_session()
@@ -143,9 +144,6 @@ class BatchProcessor(RecordProcessor):
                 if not self._subscription.retry.again(attempt, error):
                     await retry(record, attempt, error)
         await together(itertools.starmap(retry, failed))
-
-    def _log_fields(self, record: ConsumerRecord) -> LogFields:
-        return LogFields(of_record, record, self._subscription.topic.name, self._subscription.group)
 
 
 async def together(sends: Iterable[Coroutine[Any, Any, None]]) -> None:

@@ -10,10 +10,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.app.handlers.batch_context import BLOCK, BatchRecord
-from redbroker.app.sending.outbox import DelayedJob, Outbox, Results
+from redbroker.app.sending.outbox import DelayedJob, Encoder, Outbox, Results
 
 if TYPE_CHECKING:
-    from redbroker.app.sending.copies import Sender
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.client.types import Sent
 
@@ -28,7 +27,7 @@ NO_RECORD = (
 class BatchResults(Results):
     """The results of a batch. `records` has only those that belong to no record."""
 
-    def __init__(self, app: Sender, outbox: Outbox, batch: Sequence[BatchRecord]) -> None:
+    def __init__(self, app: Encoder, outbox: Outbox, batch: Sequence[BatchRecord]) -> None:
         super().__init__(app, f"{outbox.source_of(batch[0].record)}/batch")
         self._outbox, self._batch = outbox, batch
         self._of_records: dict[BatchRecord, Results | None] = dict.fromkeys(batch)

@@ -11,41 +11,29 @@ is configured, or the copy cannot be stored, `process` raises: the subscription 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
 
+from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.context import Context
-from redbroker.app.calls.handler import Handler
-from redbroker.app.calls.log_fields import LogFields, of_record
 from redbroker.app.handlers.commits import SubscriptionCommits
-from redbroker.app.handlers.subscription import DeclaredTopic, Subscription
-from redbroker.app.retries import History, headers_after, history_of, origin_of
-from redbroker.app.sending.copies import ByteSender, Sender, send_copy, send_to_dlq
+from redbroker.app.handlers.subscription import Subscription
+from redbroker.app.retries import History, earlier_attempts, headers_after, history_of
+from redbroker.app.sending.copies import ByteSender, send_copy, send_to_dlq
 from redbroker.app.sending.outbox import Outbox
+from redbroker.app.sending.sender import Sender
+from redbroker.app.topics.declared import DeclaredTopic
 from redbroker.base.earlier_names import logger_name
-from redbroker.base.error_text import LoggedTracebacks, cause_of, line_of
+from redbroker.base.error_text import cause_of, line_of
 from redbroker.base.retry_topics import retry_topic
 from redbroker.base.types import TopicPartition, record_name
-from redbroker.client.clock import Clock
 from redbroker.client.consumer.consumer import Consumer
 from redbroker.client.errors import BrokenBatchError, DeserializationError
-from redbroker.client.tracing import processing, record_error
-from redbroker.client.types import ConsumerRecord, Sent
+from redbroker.client.tracing import record_error
+from redbroker.client.types import ConsumerRecord
 
-__all__ = ["Counts", "RecordProcessor"]
+__all__ = ["RecordProcessor"]
 
 log = logging.getLogger(logger_name(__name__))
-
-
-@dataclass
-class Counts:
-    """Records of one subscription, or jobs of one queue, in this process, by result."""
-
-    handled: int = 0
-    retried: int = 0
-    dead: int = 0
-    skipped: int = 0
 
 
 class DeliveryLimitError(Exception):
@@ -59,54 +47,29 @@ class DeliveryLimitError(Exception):
 
 
 class RecordProcessor:
-    """Processes the records of one subscription.
-
-    `is_cancelled` returns whether the current task was cancelled by the app, and not by the handler itself. With an
-    `outbox`, results are not sent, but wait there for a transaction.
-    """
+    """Processes the records of one subscription. With an `outbox`, results wait there for a transaction."""
 
     def __init__(
         self, subscription: Subscription, consumer: Consumer, commits: SubscriptionCommits, sender: Sender,
-        clock: Clock, is_cancelled: Callable[[], bool], outbox: Outbox | None = None,
+        chain: Chain, outbox: Outbox | None,
     ) -> None:  # fmt: skip
-        self._outbox = outbox
         self._subscription, self._consumer, self._commits = subscription, consumer, commits
-        self._sender, self._clock = sender, clock
-        self._handler = Handler(subscription.handler, subscription.timeout_s, clock, is_cancelled, subscription.context)
-        self._tracebacks = LoggedTracebacks()
-        self.counts = Counts()
-        self.failures: list[tuple[ConsumerRecord, Exception]] | None = None
-        """Failed records with their exceptions, if a test sets a list."""
+        self._sender, self._chain, self._outbox, self._counts = sender, chain, outbox, chain.counts
+        self._handler = chain.handler(subscription.handler, subscription.timeout_s, subscription.context)
         self.stopped_at: dict[TopicPartition, int] = {}
         """The offset at which a batch has stopped the subscription. The records before it are done."""
-
-    def close(self) -> None:
-        """End the threads of a handler that is not async."""
-        self._handler.close()
 
     async def process(self, record: ConsumerRecord) -> None:
         """Return when the record is done. Raises if the subscription must stop."""
         if self._subscription.topic.has_schemas:  # before the delivery counts: the registry may be away for long
             await self._subscription.topic.load_schemas([record])
         await self._confirm_session()
-        partition, limit = TopicPartition(record.topic, record.partition), self._subscription.delivery_limit
+        is_counted = self._commits.counts_delivery(TopicPartition(record.topic, record.partition), record.offset)
         try:
-            with LogFields(of_record, record, self._subscription.topic.name, self._subscription.group):
-                await self._process(record, partition, limit)
+            await self._chain.attempt(self._deliver_counted if is_counted else self._deliver, record, record)
         finally:
             if self._outbox is not None:
                 self._outbox.finished.set()
-
-    async def _process(self, record: ConsumerRecord, partition: TopicPartition, limit: int) -> None:
-        with processing(record, self._subscription.group) as span:
-            if not self._commits.counts_delivery(partition, record.offset):
-                await self._deliver(record, span)
-                return
-            async with self._commits.delivery(partition, record.offset, limit) as allowed:
-                if allowed:
-                    await self._deliver(record, span)
-                else:
-                    await self._send_to_dlq(record, DeliveryLimitError(limit))
 
     def is_of_another_group(self, history: History) -> bool:
         """Whether a record of a retry topic belongs to another group. Earlier versions could share a topic name."""
@@ -114,16 +77,24 @@ class RecordProcessor:
 
     # --- inside --------------------------------------------------------------------------------------------------
 
+    async def _deliver_counted(self, record: ConsumerRecord, span: Any) -> None:
+        partition, limit = TopicPartition(record.topic, record.partition), self._subscription.delivery_limit
+        async with self._commits.delivery(partition, record.offset, limit) as allowed:
+            if allowed:
+                await self._deliver(record, span)
+            else:
+                await self._send_to_dlq(record, DeliveryLimitError(limit))
+
     async def _deliver(self, record: ConsumerRecord, span: Any) -> None:
         subscription = self._subscription
         self._handler.check_threads()
         decoded = await self._decode(record, span)
         if decoded is None:
             return
-        first = None if record.topic == subscription.topic.name else history_of(record)
-        results = None if self._outbox is None else self._outbox.begin(record, first)
-        send = self._send if results is None else results.send
-        context = Context(decoded, self._earlier_attempts(record), subscription.group, send, self._sender)
+        origin, results = earlier_attempts(record, subscription.topic.name), None
+        if self._outbox is not None:
+            results = self._outbox.begin(record, None if record.topic == subscription.topic.name else origin)
+        context = Context(decoded, origin, subscription.group, (results or self._sender).send, self._sender.app)
         try:
             result = await self._handler.run(decoded.value, context, results)
             if subscription.to is not None and result is not None:
@@ -138,7 +109,7 @@ class RecordProcessor:
             await self._retry(record, context.attempt, error)
             record_error(span, error)
             return
-        self.counts.handled += 1
+        self._counts.handled += 1
 
     async def _decode(self, record: ConsumerRecord, span: Any) -> ConsumerRecord | None:
         """Return the record with the types of its topic. None if it is done without the handler."""
@@ -155,13 +126,6 @@ class RecordProcessor:
             record_error(span, error)
             return None
 
-    async def _send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
-        """What `Context.send` does without `exactly_once`."""
-        if topic in self._sender.schemas:
-            await self._sender.schemas.register(topic, patient=True)
-        key_bytes, value_bytes = self._sender.to_bytes(topic, key, value)
-        return await self._sender.store(topic, value_bytes, key_bytes, headers)
-
     async def _confirm_session(self) -> None:
         """If the event loop was blocked for longer than the session, wait for the group's next response.
 
@@ -172,25 +136,21 @@ class RecordProcessor:
         if membership is not None and membership.overdue:
             await membership.confirm_session()
 
-    def _earlier_attempts(self, record: ConsumerRecord) -> History:
-        """The attempts and the origin of a record, from its headers. In the topic itself there was no attempt."""
-        return origin_of(record) if record.topic == self._subscription.topic.name else history_of(record)
-
     async def _retry(self, record: ConsumerRecord, attempt: int, error: Exception) -> None:
         """Send a failed record to the next retry topic, or to the dead-letter topic, or raise its error."""
         subscription, retry = self._subscription, self._subscription.retry
-        if self.failures is not None:
-            self.failures.append((record, error))
+        self._chain.failed(record, error)
         if retry.again(attempt, error):
-            due_ms = self._clock.now_ms() + round(retry.pause_s(attempt) * 1000)
-            headers = headers_after(record, error, subscription.group, due_ms, self._earlier_attempts(record))
+            due_ms = self._sender.clock.now_ms() + round(retry.pause_s(attempt) * 1000)
+            before = earlier_attempts(record, subscription.topic.name)
+            headers = headers_after(record, error, subscription.group, due_ms, before)
             topic = retry_topic(subscription.topic.name, subscription.group, attempt)
             await send_copy(self._sender_of(record), topic, record, headers, self._name(record))
-            self.counts.retried += 1
+            self._counts.retried += 1
             log.info(
                 "%s: attempt %d of %d failed, the next one is in %s s: %s%s", self._name(record), attempt,
                 retry.attempts, retry.pause_s(attempt), cause_of(error), line_of(error),
-                exc_info=self._tracebacks.new(error),
+                exc_info=self._chain.tracebacks.new(error),
             )  # fmt: skip
         elif subscription.dlq is not None:
             await self._send_to_dlq(record, error)
@@ -203,22 +163,21 @@ class RecordProcessor:
             error.add_note("To skip such records or send them to a dead-letter topic, set subscribe(undecodable=...).")
             raise error
         error.__traceback__ = None  # it contains none of the user's code
-        if self.failures is not None:
-            self.failures.append((record, error))
+        self._chain.failed(record, error)
         if policy == "dead-letter":
             await self._send_to_dlq(record, error)
         else:
-            self.counts.skipped += 1
+            self._counts.skipped += 1
             log.warning("%s cannot be decoded and is skipped: %s", self._name(record), error)
 
     async def _send_to_dlq(self, record: ConsumerRecord, error: Exception) -> None:
         """Store the record in the dead-letter topic, with the error in its headers."""
         assert self._subscription.dlq is not None
-        before, group = self._earlier_attempts(record), self._subscription.group
+        before, group = earlier_attempts(record, self._subscription.topic.name), self._subscription.group
         await send_to_dlq(
-            self._sender_of(record), self._subscription.dlq, record, error, group, before, self._tracebacks
+            self._sender_of(record), self._subscription.dlq, record, error, group, before, self._chain.tracebacks
         )
-        self.counts.dead += 1
+        self._counts.dead += 1
 
     def _sender_of(self, record: ConsumerRecord) -> ByteSender:
         """Sends copies of a record. With an outbox, they are stored with its offset."""
@@ -226,7 +185,7 @@ class RecordProcessor:
 
     def _name(self, record: ConsumerRecord) -> str:
         """The name of a record in log lines. In a retry topic, it is still that of the original record."""
-        original = self._earlier_attempts(record)
+        original = earlier_attempts(record, self._subscription.topic.name)
         return record_name(original.topic, original.partition, original.offset)
 
 

@@ -15,6 +15,7 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.runner import Runner
 from redbroker.app.handlers.batch_executor import BatchExecutor
 from redbroker.app.handlers.batch_processor import BatchProcessor
@@ -24,22 +25,18 @@ from redbroker.app.handlers.keyed_executor import KeyedExecutor
 from redbroker.app.handlers.processor import RecordProcessor
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import history_of
-from redbroker.app.sending.copies import Sender
 from redbroker.app.sending.outbox import Outbox
+from redbroker.app.sending.sender import Running, Sender
 from redbroker.app.values.schema_waits import WAITS, SchemaWaits
-from redbroker.base.background import stop
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.retry_topics import retry_pattern
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
-from redbroker.client.clock import Clock
-from redbroker.client.connection import Connection
 from redbroker.client.consumer.config import RebalanceListener
 from redbroker.client.consumer.consumer import Consumer
 from redbroker.client.consumer.transactions import LOST, MemberTransactions
 from redbroker.client.errors import BrokenBatchError
-from redbroker.client.producer.producer import Producer
 from redbroker.client.types import ConsumerRecord
 
 __all__ = ["SubscriptionRunner"]
@@ -65,9 +62,10 @@ class SubscriptionRunner(Runner, RebalanceListener):
     """
 
     def __init__(
-        self, subscription: Subscription, connection: Connection, clock: Clock, sender: Sender,
-        settings: Mapping[str, Any], exclusive: asyncio.Lock, producer: Producer,
+        self, subscription: Subscription, instance: Running, sender: Sender, settings: Mapping[str, Any],
+        exclusive: asyncio.Lock,
     ) -> None:  # fmt: skip
+        connection, producer, clock = instance.connection, instance.producer, sender.clock
         self.subscription, self._connection, self._clock = subscription, connection, clock
         if wrong := subscription.check_handler():
             log.error("Group %r of %s: %s", subscription.group, subscription.topic.name, wrong)
@@ -79,6 +77,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             undecodable="skip" if subscription.when_undecodable == "skip" else "raise",  # for broken batches
             **{"auto_offset_reset": "earliest", **settings, **subscription.settings},
         )  # fmt: skip
+        super().__init__(self.consumer)
         self.outbox: Outbox | None = None
         """The results that wait for a transaction, with `exactly_once`."""
         if subscription.exactly_once:
@@ -88,8 +87,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self.commits = SubscriptionCommits(
             self.consumer, self._done, exclusive, counting=subscription.dlq is not None, outbox=self.outbox, batch=batch
         )
+        self._chain = Chain(subscription.topic.name, subscription.group, clock, self._is_cancelled, instance.failures)
         self.processor = (RecordProcessor if subscription.batch is None else BatchProcessor)(
-            subscription, self.consumer, self.commits, sender, clock, self._is_cancelled, self.outbox
+            subscription, self.consumer, self.commits, sender, self._chain, self.outbox
         )
         most, concurrency = max(IN_FLIGHT, 2 * parallel * batch), subscription.concurrency or max(CONCURRENCY, parallel)
         self.executor: KeyedExecutor[ConsumerRecord] | BatchExecutor[ConsumerRecord]
@@ -104,7 +104,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
                 sequential_to=self.commits.delivered_to, on_room=self._resume,
             )  # fmt: skip
         self._poll_records = max(self.consumer.config.max_poll_records, batch)
-        self.counts = self.processor.counts
+        self.counts = self._chain.counts
+        self._finished = FinishedRetries(connection.engine, self.consumer, subscription)
         self._task: asyncio.Task[Any] | None = None  # of `run`
         self._waits = SchemaWaits()
         self._polling = False  # all polled records are submitted
@@ -137,9 +138,6 @@ class SubscriptionRunner(Runner, RebalanceListener):
 
     # --- for tests without a server ------------------------------------------------------------------------------
 
-    def report_failures(self, failures: list[tuple[ConsumerRecord, Exception]]) -> None:
-        self.processor.failures = failures
-
     def activity(self) -> object:
         if self.executor.failure is not None:
             raise self.executor.failure
@@ -164,31 +162,27 @@ class SubscriptionRunner(Runner, RebalanceListener):
     # --- reading and committing ----------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Read until cancelled; then finish running handlers, commit, and leave the group. Raises what stopped it."""
         self._task = asyncio.current_task()
         WAITS.set(self._waits)
-        async with self.consumer as consumer:
-            topic, group = self.subscription.topic.name, self.subscription.group
-            consumer.subscribe([topic], pattern=retry_pattern(topic, group), listener=self)
-            finished = FinishedRetries(self._connection.engine, consumer, self.subscription)
-            tasks = [
-                asyncio.create_task(each)
-                for each in (self._read(), self._commit_regularly(), self.executor.wait_for_failure(), finished.run())
-            ]
-            try:
-                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-                for task in done:
-                    task.result()
-            finally:
-                await stop(*tasks, *self.postponed.values())
-                offsets = await self.executor.close(self.subscription.drain_s) | self.processor.stopped_at
-                self.processor.close()
-                with contextlib.suppress(KafkaError, TimeoutError):
-                    await self.commits.commit(offsets, LAST_COMMIT_MS, closing=self.consumer.assignment())
-                    async with timeout(LAST_COMMIT_MS / 1000):
-                        await finished.delete()
-                if self.outbox is not None:
-                    await self.outbox.close()
+        await super().run()
+
+    def _start_tasks(self) -> list[asyncio.Task[None]]:
+        topic, group = self.subscription.topic.name, self.subscription.group
+        self.consumer.subscribe([topic], pattern=retry_pattern(topic, group), listener=self)
+        steps = self._read(), self._commit_regularly(), self.executor.wait_for_failure(), self._finished.run()
+        return [self._supervisor.start(each) for each in steps]
+
+    async def _drain(self) -> None:
+        """Let running handlers finish within `drain_s`, and commit."""
+        await self._supervisor.stop()
+        offsets = await self.executor.close(self.subscription.drain_s) | self.processor.stopped_at
+        self._chain.close()
+        with contextlib.suppress(KafkaError, TimeoutError):
+            await self.commits.commit(offsets, LAST_COMMIT_MS, closing=self.consumer.assignment())
+            async with timeout(LAST_COMMIT_MS / 1000):
+                await self._finished.delete()
+        if self.outbox is not None:
+            await self.outbox.close()
 
     async def _read(self) -> None:
         while True:
@@ -265,7 +259,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             self.postponed.pop(partition, None)
             self._resume(partition)
 
-        self.postponed[partition] = asyncio.create_task(resume_when_due())
+        self.postponed[partition] = self._supervisor.start(resume_when_due())
 
     def _resume(self, partition: TopicPartition) -> None:
         """Resume a partition, unless its next record is not due or it has too many records in flight."""

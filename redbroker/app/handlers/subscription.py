@@ -2,48 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import re
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
-from typing import Any, Literal, Protocol
+from typing import Any, Literal
 
 from redbroker.app.calls.context import Context
 from redbroker.app.calls.handler import Handler, is_context, parameters_of
 from redbroker.app.config import SubscriptionConfig
 from redbroker.app.handlers.batch_context import BatchContext
 from redbroker.app.retries import Retry
+from redbroker.app.topics.declared import DeclaredTopic
 from redbroker.app.values.value_types import check_value_type
 from redbroker.base.arguments import check_numbers, whole_number
-from redbroker.base.retry_topics import retry_topic
+from redbroker.base.retry_topics import retry_pattern, retry_topic
 from redbroker.client.config import configure
-from redbroker.client.types import ConsumerRecord
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.metadata.topic import check_topic_argument
-from redbroker.settings.kafka_configs.values import ConfigValue
 
-__all__ = ["DeclaredTopic", "Subscription", "Undecodable"]
+__all__ = ["Subscription", "Undecodable"]
 
 Undecodable = Literal["raise", "skip", "dead-letter"]
 CONCURRENCY_MAX = 1_000
 BATCH_MAX = 10_000
-
-
-class DeclaredTopic(Protocol):
-    """A topic as the app declares it: `TypedTopic`."""
-
-    @property
-    def name(self) -> str: ...
-    @property
-    def partitions(self) -> int | None: ...
-    @property
-    def new_partitions(self) -> int | None: ...
-    @property
-    def configs(self) -> Mapping[str, ConfigValue]: ...
-    @property
-    def value_type(self) -> Any: ...
-    @property
-    def has_schemas(self) -> bool: ...
-    async def load_schemas(self, records: Sequence[ConsumerRecord]) -> None: ...
-    def decode(self, record: ConsumerRecord) -> ConsumerRecord: ...
 
 
 @dataclass(frozen=True)
@@ -146,3 +127,7 @@ class Subscription:
     def topics(self) -> list[str]:
         """The topic, and its retry topics."""
         return [self.topic.name, *self.retry_topics]
+
+    def has_work_in(self, name: str) -> bool:
+        """Whether this is one of its retry topics, also one from a time with more attempts."""
+        return re.fullmatch(retry_pattern(self.topic.name, self.group), name) is not None

@@ -1,4 +1,4 @@
-"""Prometheus metrics of an app: `redbroker_client_…`, by topic and group. `stream_metrics.py` has those of streams.
+"""Prometheus metrics of an app: `redbroker_client_…`, by topic and group. `streams/metrics.py` has those of streams.
 
 The topic and the group of a queue have its name.
 
@@ -14,12 +14,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping
 from concurrent.futures import CancelledError
-from typing import Any, Protocol
+from typing import Any
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from redbroker.app.hosting.host import Host
 from redbroker.app.streams.metrics import stream_metrics
 from redbroker.base.background import running_loop
 
@@ -47,22 +48,11 @@ GAUGES = {
 }
 
 
-class MeasuredApp(Protocol):
-    """The part of `RedBroker` that is measured."""
-
-    @property
-    def loop(self) -> asyncio.AbstractEventLoop | None: ...
-    @property
-    def topics(self) -> Mapping[str, Any]: ...
-    def health(self) -> dict[str, Any]: ...
-    def counts(self) -> SentCounts: ...
-
-
 class AppMetrics(Collector):
     """The collector that `RedBroker.metrics` registers."""
 
-    def __init__(self, app: MeasuredApp) -> None:
-        self._app = app
+    def __init__(self, host: Host) -> None:
+        self._host = host
 
     def describe(self) -> Iterable[Metric]:
         """Return the metrics without values. The app does not have to run."""
@@ -74,7 +64,7 @@ class AppMetrics(Collector):
 
     def _read(self) -> Values | None:
         """The values, read in the app's event loop; None if the app does not run or its event loop does not respond."""
-        loop = self._app.loop
+        loop = self._host.calls.loop
         if loop is None:
             return None
         if running_loop() is loop:
@@ -96,10 +86,10 @@ class AppMetrics(Collector):
 
     def _values(self) -> Values:
         """Health and counts. Declared topics without records count 0, so that their metrics exist from the start."""
-        counts = self._app.counts()
-        topics = sorted({*self._app.topics, *counts[0], *counts[1]})
+        counts = self._host.instance.counts()
+        topics = sorted({*self._host.declared.topics, *counts[0], *counts[1]})
         sent, failed = ({topic: each.get(topic, 0) for topic in topics} for each in counts)
-        return self._app.health(), (sent, failed)
+        return self._host.instance.health(), (sent, failed)
 
     def _families(self, values: Values | None) -> list[Metric]:
         up = GaugeMetricFamily("redbroker_client_up", "1 if the app runs and its event loop responds.")

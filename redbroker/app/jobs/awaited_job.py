@@ -7,7 +7,7 @@ Redis, has stopped meanwhile.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.job import wants_result
 from redbroker.app.jobs.job_results import encode_error
@@ -16,7 +16,7 @@ from redbroker.engine.log.log import Read
 from redbroker.wire.records import iter_records
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
+    from redbroker.app.sending.sender import Sender
     from redbroker.engine.shares.delayed import Place
 
 __all__ = ["AwaitedJob", "cancelled", "lost"]
@@ -39,20 +39,13 @@ REASONS = {
 }
 
 
-class RunningApp(Protocol):
-    """The part of `RedBroker` that this module uses. The engine is another one after a restart of the app."""
-
-    @property
-    def engine(self) -> Engine: ...
-
-
 class AwaitedJob:
     """A job whose sender waits for the result.
 
     `is_new`: it was sent for this. Otherwise it was there already, and perhaps stores no result.
     """
 
-    def __init__(self, app: RunningApp, queue: str, place: Place, *, is_new: bool) -> None:
+    def __init__(self, app: Sender, queue: str, place: Place, *, is_new: bool) -> None:
         self._app, self._queue, self._place, self._is_known = app, queue, place, is_new
 
     async def instead(self) -> bytes | None:

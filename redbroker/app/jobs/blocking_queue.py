@@ -12,7 +12,8 @@ from redbroker.app.jobs.sent_job import BlockingSentJob
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.levels import Priority
-    from redbroker.app.jobs.sent_job import JobApp, SentJob
+    from redbroker.app.jobs.sent_job import SentJob
+    from redbroker.app.sending.sender import Sender
     from redbroker.base.durations import Duration
 
 __all__ = ["AsyncQueue", "BlockingQueue", "SendOptions"]
@@ -48,7 +49,7 @@ class BlockingQueue(Generic[V]):
     sent = emails.blocking.send(Email("ann"), delay="30m")
     """
 
-    def __init__(self, queue: AsyncQueue[V], app: JobApp) -> None:
+    def __init__(self, queue: AsyncQueue[V], app: Sender) -> None:
         self._queue, self._app = queue, app
 
     def send(self, value: V, **options: Unpack[SendOptions]) -> BlockingSentJob:

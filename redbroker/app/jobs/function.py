@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Un
 
 from redbroker.app.jobs.blocking_queue import AsyncQueue, BlockingQueue, SendOptions
 from redbroker.app.jobs.job import Job
-from redbroker.app.jobs.sent_job import BlockingSentJob, JobApp, SentJob
+from redbroker.app.jobs.sent_job import BlockingSentJob, SentJob
 from redbroker.app.jobs.signature import Signature
+from redbroker.app.sending.sender import Sender
 from redbroker.base.python_internals import returns_coroutine
 from redbroker.client.types import ConsumerRecord
 
@@ -33,9 +34,7 @@ class FunctionQueue(AsyncQueue[Any], Protocol):
     """The part of `Queue` that a function uses."""
 
     name: str
-
-    @property
-    def app(self) -> JobApp: ...
+    sender: Sender
 
 
 class FunctionSender(Generic[P, R]):
@@ -43,7 +42,9 @@ class FunctionSender(Generic[P, R]):
 
     def __init__(self, queue: FunctionQueue, signature: Signature, options: Mapping[str, Any]) -> None:
         self.queue, self.signature, self._options = queue, signature, options
-        self._blocking = BlockingFunction[P, R](BlockingQueue(queue, queue.app), signature, options)  # tests patch it
+        self._blocking = BlockingFunction[P, R](
+            BlockingQueue(queue, queue.sender), signature, options
+        )  # tests patch it
 
     @returns_coroutine
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, SentJob[R]]:
@@ -93,7 +94,7 @@ class JobFunction(FunctionSender[P, R], Generic[P, R, T]):
         call: Callable[..., T] = self._function
         if not self.signature.needs_job:
             return call(*args, **kwargs)
-        record = ConsumerRecord(self.queue.name, -1, -1, self.queue.app.clock.now_ms(), None, None)
+        record = ConsumerRecord(self.queue.name, -1, -1, self.queue.sender.clock.now_ms(), None, None)
         by_position, by_name = self.signature.bind(self.signature.named(args, kwargs), Job(record, 1, self.name))
         return call(*by_position, **by_name)
 

@@ -14,34 +14,31 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.app.calls.handler import Handler
-from redbroker.app.calls.log_fields import LogFields, of_job
 from redbroker.app.calls.processes.template import TemplateError
-from redbroker.app.calls.threads import Threads
-from redbroker.app.handlers.processor import Counts
 from redbroker.app.jobs.attempt import Attempt
 from redbroker.app.jobs.job import Job, TryAgain, wants_result
 from redbroker.app.jobs.job_results import encode_error, encode_result, result_type
 from redbroker.app.jobs.signature import Signature, UnknownCall, function_of
 from redbroker.app.jobs.worker import ONLY
 from redbroker.app.retries import Retry, origin_of
-from redbroker.app.sending.copies import ByteSender, send_to_dlq
+from redbroker.app.sending.copies import send_to_dlq
 from redbroker.base.earlier_names import logger_name
-from redbroker.base.error_text import LoggedTracebacks, cause_of, line_of
+from redbroker.base.error_text import cause_of, line_of
 from redbroker.base.types import record_name
 from redbroker.client.errors import BrokenBatchError
-from redbroker.client.tracing import opentelemetry, processing, record_error
+from redbroker.client.tracing import record_error
 
 if TYPE_CHECKING:
-    from redbroker.app.calls.hooks import Hook
+    from redbroker.app.calls.chain import Chain
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.own_process import OwnProcesses
     from redbroker.app.jobs.worker import Worker
-    from redbroker.client.clock import Clock
+    from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
     from redbroker.engine.shares.results import Results
 
@@ -79,21 +76,18 @@ class Callee(NamedTuple):
 
 
 class JobProcessor:
-    """Processes the jobs of one queue. `is_cancelled` returns whether the app cancelled the current task."""
+    """Processes the jobs of one queue."""
 
     def __init__(
-        self, queue: QueueOptions, worker: Worker, clock: Clock, sender: ByteSender, results: Results,
-        is_cancelled: Callable[[], bool], hooks: Sequence[Hook], processes: OwnProcesses,
+        self, queue: QueueOptions, worker: Worker, sender: Sender, results: Results, chain: Chain,
+        processes: OwnProcesses,
     ) -> None:  # fmt: skip
-        self._queue, self._clock, self._sender, self._results = queue, clock, sender, results
-        self._threads = Threads()  # of all functions: each thread may have a connection to a database
+        self._queue, self._sender, self._results, self._chain = queue, sender, results, chain
+        self._counts, self._tracebacks = chain.counts, chain.tracebacks
         self._callees = dict[str, Callee]()
         for name, each in worker.targets.items():
-            in_child = processes.handler(queue.name, name, each, clock, is_cancelled)
-            handler = in_child or Handler(
-                each.function, each.timeout_s, clock, is_cancelled, Job, signature=each.signature, hooks=hooks,
-                threads=self._threads,
-            )  # fmt: skip
+            in_child = processes.functions.get((queue.name, name))
+            handler = chain.handler(each.function, each.timeout_s, Job, each.signature, in_child)
             encode = bytes if in_child else functools.partial(encode_result, kind=result_type(each.function))
             can_stop = handler.is_async or each.own_process
             self._callees[name] = Callee(name, handler, each.retry, each.signature, encode, can_stop)
@@ -102,26 +96,9 @@ class JobProcessor:
         self._unknown = dict[str, int]()  # why calls were unknown, and when that was first so
         self.attempts = set[Attempt]()
         """Those at jobs with `result=` that run now."""
-        self._tracebacks = LoggedTracebacks()
-        self._traces = opentelemetry() is not None
-        self.counts = Counts()
-        self.failures: list[tuple[ConsumerRecord, Exception]] | None = None
-        """Failed jobs with their exceptions, if a test sets a list."""
 
-    def close(self) -> None:
-        """End the threads of functions that are not async."""
-        self._threads.close()
-
-    async def process(self, job: LockedJob) -> None:
-        """Return when the job is acknowledged, or when that is on its way."""
-        with LogFields(of_job, job.record, self._queue.name, job.attempt):
-            if self._traces:
-                with processing(job.record, self._queue.name) as span:
-                    await self._process(job, span)
-            else:
-                await self._process(job, None)
-
-    async def _process(self, job: LockedJob, span: Any) -> None:
+    async def process(self, job: LockedJob, span: Any) -> None:
+        """Return when the job is acknowledged, or when that is on its way. `Chain.attempt` calls this."""
         record = job.record
         attempt = Attempt(self._results, self._queue, record) if record.headers and wants_result(record) else None
         try:
@@ -156,13 +133,12 @@ class JobProcessor:
             job.finish("return")
             raise
         except Exception as error:
-            if span is not None:
-                record_error(span, error)
+            record_error(span, error)
             await self._failed(job, attempt, callee.retry, error)
             return
         if attempt is not None:
             await attempt.end(callee.encode(result))
-        self.counts.handled += 1
+        self._counts.handled += 1
         job.finish()
 
     def _decode(self, record: ConsumerRecord) -> tuple[Callee, Any]:
@@ -188,7 +164,7 @@ class JobProcessor:
 
     def _may_be_known_soon(self, job: LockedJob, reason: str) -> bool:
         """Whether the job is new, or this reason is: an old job can be due during a deployment, too."""
-        now_ms = self._clock.now_ms()
+        now_ms = self._sender.clock.now_ms()
         if reason not in self._unknown and len(self._unknown) < UNKNOWN_REASONS_MAX:
             self._unknown[reason] = now_ms
             log.warning("%s: %s Such jobs wait an hour for another version of the app.", job.name, reason)
@@ -210,10 +186,9 @@ class JobProcessor:
             await self.bury(record, attempt, error)
             job.finish()
             return
-        if self.failures is not None:
-            self.failures.append((record, error))
+        self._chain.failed(record, error)
         job.finish("release", pause_ms)
-        self.counts.retried += 1
+        self._counts.retried += 1
         log.info(
             "%s: attempt %d of %d failed, the next one is in %g s: %s%s", job.name, attempt, retry.attempts,
             pause_ms / 1000, cause_of(error), line_of(error),
@@ -229,8 +204,7 @@ class JobProcessor:
             if record.offset != record.value.first:
                 return
             record, error = record._replace(value=record.value.batch), record.value
-        if self.failures is not None:
-            self.failures.append((record, error))
+        self._chain.failed(record, error)
         before = origin_of(record)._replace(attempts=attempts - 1)
         if self._queue.dlq is not None:
             await send_to_dlq(self._sender, self._queue.dlq, record, error, self._queue.name, before, self._tracebacks)
@@ -242,4 +216,4 @@ class JobProcessor:
             )  # fmt: skip
         if wants_result(record):
             await Attempt(self._results, self._queue, record).end(encode_error(error))
-        self.counts.dead += 1
+        self._counts.dead += 1

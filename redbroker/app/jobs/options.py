@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from redbroker.app.handlers.subscription import DeclaredTopic
 from redbroker.app.jobs.levels import PRIORITIES, Priority
 from redbroker.app.retries import Retry
+from redbroker.app.topics.declared import DeclaredTopic
 from redbroker.engine.metadata.configs import dlq_of
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.engine.shares.shares import ShareLimits
@@ -66,6 +66,10 @@ class QueueOptions:
     def retry_topics(self) -> tuple[str, ...]:
         """None: a failed job waits in its topic."""
         return ()
+
+    def has_work_in(self, name: str) -> bool:
+        """Whether its jobs are in this topic."""
+        return name in self.topics
 
     def limits(self, attempts_max: int, alone_from: int) -> ShareLimits:
         """The limits of the share group, with `Worker.attempts`."""

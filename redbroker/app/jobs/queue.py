@@ -31,10 +31,10 @@ from redbroker.app.jobs.job import ID, RESULT, UNIQUE, result_keep_ms
 from redbroker.app.jobs.job_results import result_type
 from redbroker.app.jobs.options import level_names
 from redbroker.app.jobs.repeated import repeated
-from redbroker.app.jobs.sent_job import JobApp, Origin, SentJob
+from redbroker.app.jobs.sent_job import Origin, SentJob
 from redbroker.app.jobs.signature import function_of
 from redbroker.app.jobs.timetable import text_of
-from redbroker.app.jobs.waiting_jobs import STORE_S, WaitingApp, WaitingJobs
+from redbroker.app.jobs.waiting_jobs import STORE_S, WaitingJobs
 from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
 from redbroker.app.sending.handler_call import sends
 from redbroker.app.sending.outbox import DelayedJob
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.job import Job
     from redbroker.app.jobs.levels import Priority
     from redbroker.app.jobs.options import QueueOptions
-    from redbroker.client.producer.transactions import EncodedRecord
+    from redbroker.app.sending.sender import Sender
     from redbroker.client.types import Sent
 
 __all__ = ["Queue"]
@@ -64,20 +64,6 @@ H = TypeVar("H", bound=Callable[..., Any])
 
 KEEP_S = 1.0
 """Pause before schedules are stored again after an error."""
-
-
-class QueueApp(WaitingApp, JobApp, Protocol):
-    """The part of `RedBroker` that a queue uses."""
-
-    @property
-    def topics(self) -> Mapping[str, Any]: ...
-    @property
-    def is_running(self) -> bool: ...
-    def to_bytes(self, topic: str, key: Any, value: Any) -> tuple[bytes | None, bytes | None]: ...
-    async def store(
-        self, topic: str, value: bytes | None, key: bytes | None, headers: Any, partition: int | None = None
-    ) -> Sent: ...
-    async def encode(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> EncodedRecord: ...
 
 
 class WorkerMethod(Protocol):
@@ -111,14 +97,16 @@ class Queue(Generic[V]):
             print(await (await emails.send({"to": "ann"}, result=True)).result(timeout_s=10))
     """
 
-    def __init__(self, app: QueueApp, options: QueueOptions, concurrency: int | None, drain_s: Duration | None) -> None:
-        self.app, self.options = app, options
+    def __init__(
+        self, sender: Sender, options: QueueOptions, concurrency: int | None, drain_s: Duration | None
+    ) -> None:
+        self.app, self.sender, self._calls, self.options = sender.app, sender, sender.calls, options
         self._functions = Worker(
             CONCURRENCY if concurrency is None else concurrency,
             DRAIN_S if drain_s is None else in_seconds("drain_s", drain_s),
         )
         self._is_for_functions = concurrency is not None or drain_s is not None
-        self._waiting = WaitingJobs(app, options)
+        self._waiting = WaitingJobs(sender, options)
         self.name = options.name
         self.workers: list[Worker] = []
         """The worker of this process, if it has one."""
@@ -175,7 +163,7 @@ class Queue(Generic[V]):
         self._functions.targets[name] = target
 
     def _register(self, worker: Worker) -> None:
-        if self.app.is_running:
+        if self.sender.is_running:
             raise RuntimeError("The app is running, so it cannot add a worker. Fix: register it before the app starts.")
         if self.workers and self.workers[0] is not worker:
             what = "a worker" if ONLY in self.workers[0].targets else "functions"
@@ -219,11 +207,11 @@ class Queue(Generic[V]):
             if unique is None or delay is not None or at is not None or result:
                 raise ValueError("every= needs unique=, the name of the schedule, and no delay, at or result.")
             await self._waiting.schedule(
-                await self.app.encode(topic, value, key=key, headers=headers), every, tz, unique
+                await self.sender.encode(topic, value, key=key, headers=headers), every, tz, unique
             )
             return SentJob(unique)
         due_ms, delay_ms = self._when(delay, at)
-        is_later, results = due_ms > 0 or delay_ms > 0, self.app.results
+        is_later, results = due_ms > 0 or delay_ms > 0, self.sender.results
         if not (is_later or unique or result or results):
             sent = await self._store(topic, value, key, headers)
             return SentJob(record_name(sent.topic, sent.partition, sent.offset))
@@ -232,14 +220,14 @@ class Queue(Generic[V]):
         if result:
             keep_ms = result_keep_ms(result)
             added.append((RESULT, "" if keep_ms == TTL_MS else str(keep_ms)))
-            start_ms = due_ms or (delay_ms and self.app.clock.now_ms() + delay_ms)
+            start_ms = due_ms or (delay_ms and self.sender.clock.now_ms() + delay_ms)
             origin = Origin(self._function_of(value), keep_ms, start_ms)
         if unique:
             added.append((UNIQUE, unique))
         headers = (*(headers.items() if isinstance(headers, Mapping) else headers), *added)
         place = None  # it is unknown if the job is stored later, and with acks=0
         if is_later or unique:
-            record = await self.app.encode(topic, value, key=key, headers=headers)
+            record = await self.sender.encode(topic, value, key=key, headers=headers)
             add = functools.partial(self._waiting.add, record, due_ms, delay_ms, id, unique or "", origin)
             if results is None:
                 place = await add()
@@ -248,7 +236,7 @@ class Queue(Generic[V]):
         else:
             sent = await self._store(topic, value, key, headers)
             if sent.offset >= 0:
-                place = Place(self.app.engine.topics.all()[topic], sent.partition, id, sent.offset)
+                place = Place(self.sender.engine.topics.all()[topic], sent.partition, id, sent.offset)
             if origin is not None and results is None:
                 await self._waiting.register(id, origin, place)
             elif origin is not None and results is not None:
@@ -256,9 +244,9 @@ class Queue(Generic[V]):
         is_new = place is None or place.id == id
         if origin is None:
             return SentJob(id if place is None else place.id, is_new=is_new)
-        awaited = place and AwaitedJob(self.app, self.name, place, is_new=is_new)
+        awaited = place and AwaitedJob(self.sender, self.name, place, is_new=is_new)
         return SentJob(
-            id if place is None else place.id, self.app, self.name, origin.function, is_new=is_new, awaited=awaited
+            id if place is None else place.id, self.sender, self.name, origin.function, is_new=is_new, awaited=awaited
         )
 
     def every(
@@ -276,11 +264,11 @@ class Queue(Generic[V]):
 
         reports.every("0 3 * * *", Report("daily"), unique="daily-report")
         """
-        if self.app.is_running:
+        if self.sender.is_running:
             raise RuntimeError('The app is running. Fix: `await queue.send(…, every="…", unique="…")`.')
         text_of(every, tz)
         check_unique(unique)
-        self.app.topics[self.options.level(priority)].encode(None, value)  # raises if it has another type
+        self.sender.to_bytes(self.options.level(priority), None, value)  # raises if it has another type
         self.schedules.append(
             {
                 "value": value, "key": key, "headers": headers, "priority": priority, "every": every, "tz": tz,
@@ -303,19 +291,19 @@ class Queue(Generic[V]):
 
         emails.blocking.send(Email("ann"), delay="30m")
         """
-        return BlockingQueue(self, self.app)
+        return BlockingQueue(self, self.sender)
 
     async def begin(self) -> None:
         """Store the schedules, and the configs of the share group unless they were changed."""
         for name in self.options.topics:
-            topic = self.app.engine.topics.get(name)
+            topic = self.sender.engine.topics.get(name)
             if topic is not None and topic.compacted:
                 raise ValueError(
                     f"The topic {name} is compacted, so jobs with the same key would be lost. Fix: redbroker topic"
                     f" config {name} --set cleanup.policy=delete"
                 )
-        for name in set(level_names(self.name)) - self.app.topics.keys() if self.workers else ():
-            if self.app.engine.topics.get(name) is not None:
+        for name in set(level_names(self.name)) - self.sender.topics.keys() if self.workers else ():
+            if self.sender.engine.topics.get(name) is not None:
                 log.warning(
                     "Queue %s: its jobs in the topic %s do not run, because the queue has no priorities. Fix:"
                     " app.queue(%r, priorities=True), or delete the topic.", self.name, name, self.name,
@@ -323,14 +311,14 @@ class Queue(Generic[V]):
         for schedule in self.schedules:
             await self.send(**schedule)
         await self._warn_of_old_schedules()
-        configs = self.app.engine.topics.configs
+        configs = self.sender.engine.topics.configs
         if missing := self.options.group_configs.keys() - configs.of_group(self.name).keys():
             wanted = {name: self.options.group_configs[name] for name in missing}
             await repeated(lambda: configs.change_group(self.name, wanted), STORE_S)
 
     async def keep_schedules(self) -> None:
         """Store the schedules again when Redis has lost its data, or the topic was deleted. Runs until cancelled."""
-        topics, changed = self.app.engine.topics, asyncio.Event()
+        topics, changed = self.sender.engine.topics, asyncio.Event()
         unwatch = topics.watch(changed.set)
         try:
             stored = self._topic_ids()
@@ -355,29 +343,29 @@ class Queue(Generic[V]):
     async def _warn_of_old_schedules(self) -> None:
         """A schedule stays if its function loses `every`: during a deploy, the other version may still need it."""
         unscheduled = self._functions.targets.keys() - {each["unique"] for each in self.schedules}
-        for topic in filter(None, map(self.app.engine.topics.get, self.options.topics)) if unscheduled else ():
+        for topic in filter(None, map(self.sender.engine.topics.get, self.options.topics)) if unscheduled else ():
             with contextlib.suppress(KafkaError):
-                for name in sorted(unscheduled & (await self.app.engine.delayed.schedules(topic)).keys()):
+                for name in sorted(unscheduled & (await self.sender.engine.delayed.schedules(topic)).keys()):
                     log.warning(
                         "Queue %s: the function %s has no every=, but its earlier schedule continues. Fix: redbroker"
                         " queue cancel %s %s", self.name, name, self.name, name,
                     )  # fmt: skip
 
     def _topic_ids(self) -> list[UUID | None]:
-        found = map(self.app.engine.topics.get, self.options.topics)
+        found = map(self.sender.engine.topics.get, self.options.topics)
         return [None if topic is None else topic.id for topic in found]
 
     async def _store(self, topic: str, value: V, key: bytes | None, headers: Any) -> Sent:
         """Store a job that can start now."""
-        key_bytes, value_bytes = self.app.to_bytes(topic, key, value)
-        return await self.app.store(topic, value_bytes, key_bytes, headers, self._next_partition(topic, key))
+        key_bytes, value_bytes = self.sender.to_bytes(topic, key, value)
+        return await self.sender.store(topic, value_bytes, key_bytes, headers, self._next_partition(topic, key))
 
     def _next_partition(self, name: str, key: bytes | None) -> int | None:
         """The partition of a job that can start now. Without keys, jobs use all partitions in turn.
 
         A producer would use one of them for a while, but Kafka's clients read only some.
         """
-        topic = self.app.engine.topics.get(name)
+        topic = self.sender.engine.topics.get(name)
         if key is not None or topic is None or topic.partitions == 1:
             return None
         self._sent += 1

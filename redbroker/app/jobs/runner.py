@@ -19,6 +19,7 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.runner import Runner
 from redbroker.app.jobs.dead_jobs import DeadJobs
 from redbroker.app.jobs.finished_jobs import FinishedJobs
@@ -39,14 +40,10 @@ from redbroker.engine.shares.reader import Delivery, ShareReader, ShareRules
 
 if TYPE_CHECKING:
     from redbroker.app.calls.hooks import Hook
-    from redbroker.app.config import AppConfig
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.own_process import OwnProcesses
     from redbroker.app.jobs.worker import Worker
-    from redbroker.app.sending.copies import ByteSender
-    from redbroker.client.clock import Clock
-    from redbroker.client.types import ConsumerRecord
-    from redbroker.engine import Engine
+    from redbroker.app.sending.sender import Running, Sender
     from redbroker.engine.metadata.topic import Topic
 
 __all__ = ["QueueRunner"]
@@ -71,15 +68,16 @@ class QueueRunner(Runner):
     """Runs a worker until it is cancelled or fails."""
 
     def __init__(
-        self, queue: QueueOptions, worker: Worker, engine: Engine, clock: Clock, sender: ByteSender, config: AppConfig,
-        hooks: Sequence[Hook], processes: OwnProcesses,
+        self, queue: QueueOptions, worker: Worker, instance: Running, sender: Sender, hooks: Sequence[Hook],
+        processes: OwnProcesses,
     ) -> None:  # fmt: skip
+        super().__init__()
+        engine, clock, config = instance.connection.engine, sender.clock, sender.config
         self.queue, self._worker, self._engine, self._clock = queue, worker, engine, clock
         if wrong := worker.check_annotation(queue.value_type):
             log.error("Queue %r: %s", queue.name, wrong)
-        self.processor = JobProcessor(
-            queue, worker, clock, sender, engine.results, self._is_cancelled, hooks, processes
-        )
+        self._chain = Chain(queue.name, queue.name, clock, self._is_cancelled, instance.failures, hooks)
+        self.processor = JobProcessor(queue, worker, sender, engine.results, self._chain, processes)
         self.membership = ShareMembership(engine, queue.name, queue.topics, config.client_id, self._repartitioned)
         self._limits = queue.limits(*worker.attempts)
         rules = ShareRules(self._limits, committed=True)
@@ -112,7 +110,6 @@ class QueueRunner(Runner):
         self._wakeup, self._locking, self._is_paused = Wakeup(), asyncio.Lock(), False
         self._returning: asyncio.TimerHandle | None = None
         self._warned = False
-        self._failure: asyncio.Future[None] = self._loop.create_future()
 
     @property
     def failure_message(self) -> str:
@@ -120,7 +117,7 @@ class QueueRunner(Runner):
 
     def health(self) -> dict[str, Any]:
         """The state for `RedBroker.health`. `waiting`: jobs that can start, as far as this process knows."""
-        counts, waiting_ms = self.processor.counts, self._reader.oldest_ms
+        counts, waiting_ms = self._chain.counts, self._reader.oldest_ms
         if self._waiting:
             waiting_ms = self._waiting[0].record.timestamp_ms
         running_s = min((each.since_s for each in self._running), default=self._now_s())
@@ -137,35 +134,14 @@ class QueueRunner(Runner):
             "dead": counts.dead,
         }
 
-    async def run(self) -> None:
-        """Handle jobs until cancelled; then finish those that run, and return the others. Raises what stopped it."""
-        reading = asyncio.create_task(self._read())
-        renewing = asyncio.create_task(self._renew_regularly())
+    def _start_tasks(self) -> list[asyncio.Task[None]]:
+        start = self._supervisor.start
+        self._reading, renewing = start(self._read()), start(self._renew_regularly())
         others = [self.membership.run(), self._finished_jobs.run(), *(each.run() for each in self._schedulers)]
-        background = {asyncio.create_task(each) for each in others}
-        tasks = {reading, renewing, *background, self._failure}
-        try:
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            for task in done:
-                task.result()
-        finally:
-            for task in background:
-                task.cancel()
-            self._stopping = True
-            self._room.set()
-            self._wakeup.wake()
-            await asyncio.wait({reading, *background}, timeout=LAST_CALLS_S)  # not cancelled: it may just lock jobs
-            await stop(reading)
-            await self._drain()
-            self._failure.cancel()
-            await stop(renewing)
-            await self._dead_jobs.close()
-            self.processor.close()
+        self._background = [start(each, stops=False) for each in others]
+        return [self._reading, renewing, *self._background]
 
     # --- for tests without a server ------------------------------------------------------------------------------
-
-    def report_failures(self, failures: list[tuple[ConsumerRecord, Exception]]) -> None:
-        self.processor.failures = failures
 
     async def pause(self, is_paused: bool) -> None:
         async with self._locking:
@@ -327,15 +303,14 @@ class QueueRunner(Runner):
             if job.record.headers and await self._was_cancelled(job):
                 job.finish()
             else:
-                await self.processor.process(job)
+                await self._chain.attempt(self.processor.process, job, job.record, job.attempt)
         except asyncio.CancelledError:
             job.finish("return")  # it has no effect if the lock was lost
         except KafkaError as error:
             job.abandon()
             log.error("%s: the dead letter cannot be stored, which is repeated later: %s", job.name, error)
         except Exception as error:
-            if not self._failure.done():
-                self._failure.set_exception(error)
+            self._supervisor.fail(error)
         finally:
             self._running.discard(job)
             self._ended += 1
@@ -406,6 +381,20 @@ class QueueRunner(Runner):
     # --- stopping ------------------------------------------------------------------------------------------------
 
     async def _drain(self) -> None:
+        """Lock no more jobs, and finish those that run. Their locks are renewed until the end."""
+        for task in self._background:
+            task.cancel()
+        self._stopping = True
+        self._room.set()
+        self._wakeup.wake()
+        await asyncio.wait({self._reading, *self._background}, timeout=LAST_CALLS_S)  # it may just lock jobs
+        await stop(self._reading)
+        await self._finish_jobs()
+        await self._supervisor.stop()
+        await self._dead_jobs.close()
+        self._chain.close()
+
+    async def _finish_jobs(self) -> None:
         """Let running jobs finish within `drain_s`, and return all others."""
         if self._returning is not None:
             self._returning.cancel()

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Generic, Literal
 
 import orjson
 from typing_extensions import TypeVar
@@ -25,42 +24,16 @@ from redbroker.engine.shares.delayed import ID_CHARACTERS, Place, new_id, own_ke
 from redbroker.engine.shares.results import TTL_MS
 
 if TYPE_CHECKING:
-    from redbroker.app.config import AppConfig
-    from redbroker.app.sending.app_loop import AppLoop
-    from redbroker.app.sending.outbox import Results
-    from redbroker.client.clock import Clock
-    from redbroker.engine import Engine
+    from redbroker.app.sending.sender import Sender
     from redbroker.engine.shares.results import StoredJob
 
-__all__ = ["BlockingSentJob", "JobApp", "JobStatus", "Origin", "SentJob"]
+__all__ = ["BlockingSentJob", "JobStatus", "Origin", "SentJob"]
 
 R = TypeVar("R", default=Any)
 State = Literal["delayed", "waiting", "running", "retrying", "succeeded", "failed", "cancelled"]
 ID = re.compile(f"[0-9a-f]{{{ID_CHARACTERS}}}")
 ASK_S = 5.0
 """Time limit of `status` and `cancel` while Redis is unreachable: a web request waits."""
-
-
-class JobQueue(Protocol):
-    """The part of `Queue` that this module uses."""
-
-    def result_type(self, function: str) -> Any: ...
-
-
-class JobApp(Protocol):
-    """The part of `RedBroker` that this module uses."""
-
-    clock: Clock
-    config: AppConfig
-
-    @property
-    def calls(self) -> AppLoop: ...
-    @property
-    def engine(self) -> Engine: ...
-    @property
-    def results(self) -> Results | None: ...
-    @property
-    def queues(self) -> Mapping[str, JobQueue]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +100,7 @@ class SentJob(Generic[R]):
     __slots__ = ("_app", "_awaited", "_function", "_queue", "id", "is_new")
 
     def __init__(
-        self, id: str, app: JobApp | None = None, queue: str = "", function: str = "", *, is_new: bool = True,
+        self, id: str, app: Sender | None = None, queue: str = "", function: str = "", *, is_new: bool = True,
         awaited: AwaitedJob | None = None,
     ) -> None:  # fmt: skip
         self.id, self.is_new = id, is_new
@@ -180,7 +153,7 @@ class SentJob(Generic[R]):
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    def _running_app(self) -> JobApp:
+    def _running_app(self) -> Sender:
         if self._app is None:
             raise RuntimeError("The result of this job is not stored. Fix: send it with result=True.")
         return self._app
@@ -272,7 +245,7 @@ class SentJob(Generic[R]):
 class BlockingSentJob(Generic[R]):
     """A job that is stored, for code without async; see `SentJob`."""
 
-    def __init__(self, app: JobApp, job: SentJob[R]) -> None:
+    def __init__(self, app: Sender, job: SentJob[R]) -> None:
         self._app, self._job = app, job
         self.id, self.is_new = job.id, job.is_new
 

@@ -11,7 +11,7 @@ import dataclasses
 import logging
 from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from redbroker.app.jobs.awaited_job import cancelled
 from redbroker.app.jobs.job import wants_result
@@ -27,15 +27,14 @@ from redbroker.engine.shares.results import TTL_MS
 from redbroker.wire.records import Record, build_batch, iter_records
 
 if TYPE_CHECKING:
-    from redbroker.app.config import AppConfig
     from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.sending.sender import Sender
     from redbroker.base.durations import Duration
-    from redbroker.client.clock import Clock
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["STORE_S", "UNIQUE_PARTITION", "WaitingApp", "WaitingJobs", "cancel"]
+__all__ = ["STORE_S", "UNIQUE_PARTITION", "Sender", "WaitingJobs", "cancel"]
 
 log = logging.getLogger(logger_name(__name__))
 
@@ -45,21 +44,10 @@ STORE_S = 60.0
 """Calls that fail are not repeated for longer. After two minutes, a job could be stored twice."""
 
 
-class WaitingApp(Protocol):
-    """The part of `RedBroker` that this module uses."""
-
-    clock: Clock
-    config: AppConfig
-
-    @property
-    def engine(self) -> Engine: ...
-    async def existing_topic(self, name: str) -> Topic: ...
-
-
 class WaitingJobs:
     """The waiting jobs and the schedules of one queue."""
 
-    def __init__(self, app: WaitingApp, options: QueueOptions) -> None:
+    def __init__(self, app: Sender, options: QueueOptions) -> None:
         self._app, self._options = app, options
         self._store_s = min(STORE_S, app.config.delivery_timeout_ms / 1000)
 

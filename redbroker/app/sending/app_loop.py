@@ -27,7 +27,7 @@ from redbroker.base.python_internals import forget_pool_thread
 from redbroker.client import blocking
 from redbroker.client.forks import after_fork, check_fork
 
-__all__ = ["AppLoop", "LoopedApp", "SendingThread"]
+__all__ = ["AppLoop", "SendingThread"]
 
 T = TypeVar("T")
 
@@ -71,19 +71,10 @@ class StoppedError(RuntimeError):
 
 
 class ThreadedApp(Protocol):
-    """The part of `RedBroker` that this module uses."""
-
-    thread: Any
+    """The part of `Host` that this module uses."""
 
     def only_sending(self, *, for_thread: bool) -> AbstractAsyncContextManager[None]: ...
     def forget_parent(self) -> Any: ...
-
-
-class LoopedApp(Protocol):
-    """The part of `RedBroker` that other threads and handlers send through."""
-
-    @property
-    def calls(self) -> AppLoop: ...
 
 
 class SendingApp:
@@ -130,6 +121,7 @@ class AppLoop:
 
     def __init__(self, app: ThreadedApp, patience_s: float | None) -> None:
         self._app, self._patience_s = app, patience_s
+        self.thread = SendingThread(app)
         self._reset()
         APPS.add(self)
 
@@ -170,7 +162,7 @@ class AppLoop:
                 if self._user == "app" or for_thread:
                     raise RunningError("The app is running already. Fix: start it once.")
                 self._closing = True  # new calls wait until the app has started
-            await asyncio.to_thread(self._app.thread.close)
+            await asyncio.to_thread(self.thread.close)
 
     def started(self) -> None:
         """The app has started in this event loop."""
@@ -311,9 +303,8 @@ class AppLoop:
     def _open(self) -> None:
         """Start the app in a thread."""
         self._opening = True
-        thread = self._app.thread = self._app.thread or SendingThread(self._app)
         try:
-            thread.begin().add_done_callback(self._opened)
+            self.thread.begin().add_done_callback(self._opened)
         except BaseException:
             self._opening = False
             raise
@@ -340,4 +331,5 @@ def _after_fork() -> None:
     """Reset all apps in the child process."""
     for each in list(APPS):
         each.after_fork()
-    forget_pool_thread()
+    if APPS:  # the import alone changes nothing
+        forget_pool_thread()

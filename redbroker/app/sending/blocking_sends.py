@@ -14,7 +14,7 @@ from typing_extensions import TypeVar
 from redbroker.client.types import Sent
 
 if TYPE_CHECKING:
-    from redbroker.app.sending.app_loop import LoopedApp
+    from redbroker.app.sending.app_loop import AppLoop
 
 __all__ = ["BlockingApp", "BlockingTopic"]
 
@@ -22,18 +22,9 @@ K = TypeVar("K", default=bytes)
 V = TypeVar("V", default=bytes)
 
 
-class Sender(Protocol):
-    """The app, or the context of a handler."""
+class AsyncSender(Protocol):
+    """The app, a topic, or the context of a handler."""
 
-    @property
-    def send(self) -> Callable[..., Coroutine[Any, Any, Sent]]: ...
-
-
-class AsyncTopic(Protocol):
-    """The part of `TypedTopic` that this module uses."""
-
-    @property
-    def app(self) -> LoopedApp: ...
     @property
     def send(self) -> Callable[..., Coroutine[Any, Any, Sent]]: ...
 
@@ -41,19 +32,19 @@ class AsyncTopic(Protocol):
 class BlockingApp:
     """Sends to topics by name, without async. Any thread can use it."""
 
-    def __init__(self, app: LoopedApp, sender: Sender) -> None:
-        self._app, self._sender = app, sender
+    def __init__(self, calls: AppLoop, sender: AsyncSender) -> None:
+        self._calls, self._sender = calls, sender
 
     def send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
         """Send a record, and return when it is stored. See `send` of the object that has this `blocking`."""
-        return self._app.calls.run(lambda: self._sender.send(topic, value, key=key, headers=headers))
+        return self._calls.run(lambda: self._sender.send(topic, value, key=key, headers=headers))
 
 
 class BlockingTopic(Generic[K, V]):
     """A topic without async. Any thread can use it."""
 
-    def __init__(self, topic: AsyncTopic) -> None:
-        self._topic = topic
+    def __init__(self, calls: AppLoop, topic: AsyncSender) -> None:
+        self._calls, self._topic = calls, topic
 
     def send(
         self, value: V | None, *, key: K | None = None, headers: Any = (), partition: int | None = None,
@@ -61,4 +52,4 @@ class BlockingTopic(Generic[K, V]):
     ) -> Sent:  # fmt: skip
         """Send a record, and return when it is stored; see `TypedTopic.send`."""
         fields = {"key": key, "headers": headers, "partition": partition, "timestamp_ms": timestamp_ms}
-        return self._topic.app.calls.run(lambda: self._topic.send(value, **fields))
+        return self._calls.run(lambda: self._topic.send(value, **fields))

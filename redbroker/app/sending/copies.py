@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from redbroker.app.retries import Headers, History, headers_after
 from redbroker.base.backoff import Backoff
@@ -14,13 +14,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import record_name
 from redbroker.client.types import ConsumerRecord, Sent
 
-if TYPE_CHECKING:
-    from redbroker.app.sending.app_loop import AppLoop
-    from redbroker.app.topics.app_schemas import AppSchemas
-    from redbroker.client.producer.transactions import EncodedRecord
-    from redbroker.engine import Engine
-
-__all__ = ["ByteSender", "Sender", "send_copy", "send_to_dlq"]
+__all__ = ["ByteSender", "send_copy", "send_to_dlq"]
 
 log = logging.getLogger(logger_name(__name__))
 
@@ -29,28 +23,9 @@ SEND_AGAIN_S = 0.1
 
 
 class ByteSender(Protocol):
-    """Sends records whose key and value are bytes."""
+    """Sends records whose key and value are bytes: `Sender`, or the `Results` of a transaction."""
 
-    async def send_bytes(
-        self, topic: str, value: bytes | None, *, key: bytes | None = None, headers: Any = ()
-    ) -> Sent: ...
-
-
-class Sender(ByteSender, Protocol):
-    """The app's producer, by topic name: `RedBroker`."""
-
-    @property
-    def calls(self) -> AppLoop: ...
-    @property
-    def engine(self) -> Engine: ...
-    @property
-    def schemas(self) -> AppSchemas: ...
-    def to_bytes(self, topic: str, key: Any, value: Any) -> tuple[bytes | None, bytes | None]: ...
     async def store(self, topic: str, value: bytes | None, key: bytes | None, headers: Any) -> Sent: ...
-    async def encode(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> EncodedRecord: ...
-    async def encode_bytes(
-        self, topic: str, value: bytes | None, key: bytes | None = None, headers: Any = ()
-    ) -> EncodedRecord: ...
 
 
 async def send_copy(sender: ByteSender, topic: str, record: ConsumerRecord, headers: Headers, name: str) -> Sent:
@@ -64,7 +39,7 @@ async def send_copy(sender: ByteSender, topic: str, record: ConsumerRecord, head
             log.warning("%s is not stored in %s yet, and is sent again: %s", name, topic, error)
         return timed_out
 
-    send = partial(sender.send_bytes, topic, record.value, key=record.key, headers=headers)
+    send = partial(sender.store, topic, record.value, record.key, headers)
     return await Backoff(SEND_AGAIN_S).retry(send, again)
 
 

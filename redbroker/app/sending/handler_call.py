@@ -15,19 +15,19 @@ import inspect
 import os
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from redbroker.base.background import running_loop
 from redbroker.base.python_internals import returns_coroutine
 
 if TYPE_CHECKING:
-    from redbroker.app.sending.app_loop import AppLoop, LoopedApp
+    from redbroker.app.sending.app_loop import AppLoop
     from redbroker.app.sending.outbox import Results
 
-__all__ = ["CURRENT", "HandlerCall", "sends"]
+__all__ = ["CURRENT", "HandlerCall", "Sends", "calls_of", "sends"]
 
 P = ParamSpec("P")
-S = TypeVar("S")
+S = TypeVar("S", bound="Sends")
 T = TypeVar("T")
 
 STEPS_TO_BEGIN = 3
@@ -51,12 +51,12 @@ class HandlerCall:
         self._returned = False  # later sends belong to tasks that the handler has started, and may never end
         self._ended: asyncio.Future[None] | None = None  # for `finish`: no send runs any more
 
-    def add(self, app: LoopedApp, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+    def add(self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         """Return a coroutine that sends. If the handler does not await it, `finish` does."""
         if self._returned:
-            return app.calls.run_async(send)
+            return calls.run_async(send)
         key = object()
-        self._new[key] = coroutine = self._run(key, app.calls, send)
+        self._new[key] = coroutine = self._run(key, calls, send)
         return coroutine
 
     async def _run(self, key: object, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -102,20 +102,30 @@ CURRENT: ContextVar[HandlerCall | None] = ContextVar("redbroker_handler_call", d
 """The handler's call that runs."""
 
 
+class Sends(Protocol):
+    """An object with methods that have the decorator `sends`: the app, a topic, a queue or a context."""
+
+    @property
+    def _calls(self) -> AppLoop | None: ...
+
+
+def calls_of(owner: Sends) -> AppLoop | None:
+    """The way into the event loop of its app; None if it belongs to no app."""
+    return owner._calls
+
+
 def sends(
     method: Callable[Concatenate[S, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
-    """Decorate a method that sends. Its object is the app, or has it as `app`. Any event loop can await the call."""
+    """Decorate a method that sends. Any event loop can await the call."""
 
     @functools.wraps(method)
     def send(self: S, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
-        app: Any = getattr(self, "app", self)
-        if app is None:
+        if (calls := self._calls) is None:
             return method(self, *args, **kwargs)
-        calls: AppLoop = app.calls
         call = CURRENT.get()
         if call is not None:
-            return call.add(app, functools.partial(method, self, *args, **kwargs))
+            return call.add(calls, functools.partial(method, self, *args, **kwargs))
         if calls.loop is running_loop():
             return method(self, *args, **kwargs)
         return calls.run_async(functools.partial(method, self, *args, **kwargs))

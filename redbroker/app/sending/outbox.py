@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbroker.base.background import stop
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -24,12 +24,12 @@ from redbroker.engine.shares.delayed import ID_CHARACTERS
 
 if TYPE_CHECKING:
     from redbroker.app.retries import History
-    from redbroker.app.sending.copies import Sender
     from redbroker.client.consumer.consumer import Consumer
     from redbroker.client.consumer.transactions import MemberTransactions
     from redbroker.client.producer.transactions import EncodedRecord
+    from redbroker.engine import Engine
 
-__all__ = ["DelayedJob", "Outbox", "Results"]
+__all__ = ["DelayedJob", "Encoder", "Outbox", "Results"]
 
 UNKNOWN = -1
 OBJECTS_BYTES = 300
@@ -41,6 +41,15 @@ LATE = (
     "The handler has ended, so this record cannot be stored in its transaction (exactly_once=True). Fix: await each"
     " task that sends before the handler returns, or start the task before the app handles records."
 )
+
+
+class Encoder(Protocol):
+    """The part of `Sender` that this module uses."""
+
+    @property
+    def engine(self) -> Engine: ...
+    async def encode(self, topic: str, value: Any, *, key: Any, headers: Any) -> EncodedRecord: ...
+    async def encode_bytes(self, topic: str, value: bytes | None, key: bytes | None, headers: Any) -> EncodedRecord: ...
 
 
 class DelayedJob(NamedTuple):
@@ -57,7 +66,7 @@ class Results:
     made from the record. So if the process dies in between, the next attempt stores the same job.
     """
 
-    def __init__(self, app: Sender, source: str) -> None:
+    def __init__(self, app: Encoder, source: str) -> None:
         self._app, self.engine, self._source = app, app.engine, source
         self.records: list[EncodedRecord] = []
         self.jobs: list[DelayedJob] = []
@@ -99,7 +108,7 @@ class Results:
         """Add a record, with the arguments of `Context.send`."""
         return await self.add(await self._app.encode(topic, value, key=key, headers=headers))
 
-    async def send_bytes(self, topic: str, value: bytes | None, *, key: bytes | None = None, headers: Any = ()) -> Sent:
+    async def store(self, topic: str, value: bytes | None, key: bytes | None, headers: Any) -> Sent:
         """Add a record that has the bytes of a failed one."""
         return await self.add(await self._app.encode_bytes(topic, value, key, headers))
 
@@ -120,7 +129,7 @@ class Outbox:
     With more than `buffer_bytes`, no new records are polled until some are stored.
     """
 
-    def __init__(self, app: Sender, consumer: Consumer, transactions: MemberTransactions, buffer_bytes: int) -> None:
+    def __init__(self, app: Encoder, consumer: Consumer, transactions: MemberTransactions, buffer_bytes: int) -> None:
         self._app, self._consumer, self._transactions = app, consumer, transactions
         self._buffer_bytes = buffer_bytes
         self._results: dict[TopicPartition, dict[int, Results]] = {}

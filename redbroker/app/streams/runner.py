@@ -96,13 +96,13 @@ class StreamRunner(Runner, RebalanceListener):
             storage=connection, group_id=application_id, enable_auto_commit=False,
             **{"auto_offset_reset": "earliest", **settings, "group_remote_assignor": "range"},
         )  # fmt: skip
+        super().__init__(self.consumer)
         self.tasks: dict[TaskName, Task] = {}
         self._counts: Counter[tuple[str, str]] = Counter()
         self.sizes = Sizes(connection.engine, self.tasks)
         self._blocked = asyncio.Event()  # a task has records, and waits for others
         self._running: dict[TaskName, asyncio.Task[None]] = {}
         self._loading: dict[TopicPartition, asyncio.Task[None]] = {}  # partitions that wait for a schema
-        self._failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._stopping = False
 
     async def run(self) -> None:
@@ -111,7 +111,7 @@ class StreamRunner(Runner, RebalanceListener):
         If it stops already, because something has failed, `cancel` does not interrupt that: otherwise the group would
         keep the member until its session expires.
         """
-        running = asyncio.create_task(self._run())
+        running = asyncio.create_task(super().run())
         try:
             await shielded(running)
         except asyncio.CancelledError:
@@ -122,23 +122,17 @@ class StreamRunner(Runner, RebalanceListener):
                 running.result()
             raise
 
-    async def _run(self) -> None:
-        async with self.consumer as consumer:
-            consumer.subscribe(self._subtopologies, listener=self)
-            steps = [self._read(), self._commit_regularly(), self._keep_topics(), self.sizes.measure_regularly()]
-            if any(source.internal for each in self._subtopologies.values() for source in each.sources):
-                steps += self._follow_upstream(), purge_regularly(self._connection.engine, self.tasks)
-            work = [asyncio.create_task(each) for each in steps]
-            for task in work:
-                task.add_done_callback(self._ended)
-            try:
-                done, _ = await asyncio.wait([*work, self._failed], return_when=asyncio.FIRST_COMPLETED)
-                for each in done:
-                    each.result()
-            finally:
-                self._stopping = True
-                await stop(*work, *self._loading.values())
-                await self.on_revoked(consumer.assignment())
+    def _start_tasks(self) -> list[asyncio.Task[None]]:
+        self.consumer.subscribe(self._subtopologies, listener=self)
+        steps = [self._read(), self._commit_regularly(), self._keep_topics(), self.sizes.measure_regularly()]
+        if any(source.internal for each in self._subtopologies.values() for source in each.sources):
+            steps += self._follow_upstream(), purge_regularly(self._connection.engine, self.tasks)
+        return [self._supervisor.start(each) for each in steps]
+
+    async def _drain(self) -> None:
+        self._stopping = True
+        await self._supervisor.stop()
+        await self.on_revoked(self.consumer.assignment())
 
     def health(self) -> dict[str, Any]:
         """State, lag and counts of this process, without a request to Redis. The sizes of stores are samples."""
@@ -173,13 +167,11 @@ class StreamRunner(Runner, RebalanceListener):
         try:
             return await self._is_settled()
         except Exception:
-            if self._failed.done():  # then the consumer is closed, and its error is not the cause
-                self._failed.result()
+            self._supervisor.check()  # then the consumer is closed, and its error is not the cause
             raise
 
     async def _is_settled(self) -> bool:
-        if self._failed.done():
-            self._failed.result()
+        self._supervisor.check()
         topics = [self._connection.engine.topics.get(name) for name in self._subtopologies]
         partitions = {TopicPartition(each.name, number) for each in topics if each for number in range(each.partitions)}
         before = self._activity()
@@ -232,8 +224,7 @@ class StreamRunner(Runner, RebalanceListener):
                 self._resume(at.partition, at.topic)
 
         if at not in self._loading:
-            self._loading[at] = asyncio.create_task(resume_later())
-            self._loading[at].add_done_callback(self._ended)
+            self._loading[at] = self._supervisor.start(resume_later())
         return True
 
     async def _add_broken(self, broken: BrokenBatchError) -> None:
@@ -368,16 +359,6 @@ class StreamRunner(Runner, RebalanceListener):
         if at in self.consumer.assignment():
             self.consumer.resume(at)
 
-    def _ended(self, running: asyncio.Task[None]) -> None:
-        if not running.cancelled() and (error := running.exception()):
-            self._fail(error)
-
-    def _fail(self, error: BaseException) -> None:
-        """Stop the streams."""
-        if not self._failed.done():
-            self._failed.set_exception(error)
-            self._failed.exception()  # if the app stops at the same time, nothing else reads it
-
     # --- rebalances ----------------------------------------------------------------------------------------------
 
     async def on_assigned(self, partitions: Iterable[TopicPartition]) -> None:
@@ -390,11 +371,10 @@ class StreamRunner(Runner, RebalanceListener):
             try:
                 check_partition(self._topology.stored, subtopology.name, partition)
             except KafkaError as error:
-                self._fail(error)
+                self._supervisor.fail(error)
                 return
             if assigned.issuperset(TopicPartition(source.topic, partition) for source in subtopology.sources):
-                running = asyncio.create_task(self._run_task(subtopology, partition))
-                running.add_done_callback(self._ended)
+                running = self._supervisor.start(self._run_task(subtopology, partition), stops=False)
                 self._running[subtopology.name, partition] = running
 
     async def on_revoked(self, partitions: Iterable[TopicPartition]) -> None:

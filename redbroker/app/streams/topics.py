@@ -14,7 +14,7 @@ from redbroker.streams.description import read_application
 from redbroker.streams.topology import Node, Topology, wrong
 
 if TYPE_CHECKING:
-    from redbroker.app.handlers.subscription import DeclaredTopic
+    from redbroker.app.topics.declared import DeclaredTopic
     from redbroker.engine import Engine
 
 __all__ = ["create_joined", "has_earlier_version", "prepare"]

@@ -13,18 +13,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
+from redbroker.app.hosting.instance import Instance
 from redbroker.app.jobs.options import level_names
 from redbroker.app.jobs.signature import function_of
 from redbroker.app.testing.blocking_test import BlockingAppTest
 from redbroker.base.durations import LONGEST_MS, Duration, in_ms
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
-from redbroker.client.clock import Clock, ManualClock
+from redbroker.client.clock import ManualClock
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.client.types import ConsumerRecord, Sent
@@ -33,13 +34,13 @@ from redbroker.engine.log.log import Read
 from redbroker.engine.memory.storage import MemoryAnnouncements, MemoryStorage
 from redbroker.engine.shares.delayed import APPENDED
 from redbroker.settings.config import Settings
+from redbroker.streams.values.any_value import reads_as_text
 from redbroker.wire.records import iter_records, read_header
 
 if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
-    from redbroker.app.handlers.subscription import DeclaredTopic
+    from redbroker.app.hosting.host import Host
     from redbroker.app.jobs.function import JobFunction
-    from redbroker.app.topics.app_schemas import AppSchemas
     from redbroker.engine.memory.server import MemoryServer
     from redbroker.engine.metadata.topic import Topic
 
@@ -53,34 +54,6 @@ HANGING_STEP_S = 0.02
 CHECKS_MIN = 25
 POLL_S = 0.002
 ALL_BYTES, ALL_JOBS = 1 << 30, 1 << 20
-
-
-class AppUnderTest(Protocol):
-    """The part of `RedBroker` that a test uses."""
-
-    connection: Connection
-    clock: Clock
-    under_test: bool
-    only_queues: Collection[str] | None
-    failure: BaseException | None
-    schemas: AppSchemas
-
-    @property
-    def runners(self) -> list[Runner]: ...
-    @property
-    def topics(self) -> Mapping[str, DeclaredTopic]: ...
-    async def __aenter__(self) -> AppUnderTest: ...
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None: ...
-    def to_bytes(
-        self, topic: str, key: Any, value: Any, *, plain: bool = False
-    ) -> tuple[bytes | None, bytes | None]: ...
-    async def send_bytes(
-        self, topic: str, value: bytes | None, *, key: bytes | None = None, headers: Any = (),
-        timestamp_ms: int | None = None,
-    ) -> Sent: ...  # fmt: skip
-    def health(self) -> dict[str, Any]: ...
 
 
 class MemoryConnection(Connection):
@@ -117,8 +90,8 @@ class AppTest:
             assert await t.jobs(greet) == [{"name": "ann"}]
     """
 
-    def __init__(self, app: AppUnderTest, start: datetime | None = None, queues: Collection[str] | None = None) -> None:
-        self._app, self._queues = app, queues
+    def __init__(self, host: Host, start: datetime | None = None, queues: Collection[str] | None = None) -> None:
+        self._host, self._sender, self._queues = host, host.declared.sender, queues
         if start is not None and start.tzinfo is None:
             raise ValueError(f"start = {start!r} has no time zone. Fix: app.test(start=datetime(…, tzinfo=UTC)).")
         self.clock = ManualClock() if start is None else ManualClock(round(start.timestamp() * 1000))
@@ -128,27 +101,23 @@ class AppTest:
     @property
     def engine(self) -> Engine:
         """The engine in memory."""
-        return self._app.connection.engine
+        return self._host.connection.engine
 
     @property
     def schema_registry(self) -> Any:
         """The schema registry in memory: a `SchemaRegistryClient` of confluent-kafka."""
-        return self._app.schemas.registry.mock
+        return self._sender.schemas.registry.mock
 
     async def __aenter__(self) -> AppTest:
-        app, before = self._app, (self._app.connection, self._app.clock)
-        app.connection, app.clock = MemoryConnection(self.clock, app.connection.settings), self.clock
-        app.under_test, app.only_queues = True, self._queues
-
-        def restore() -> None:
-            app.connection, app.clock = before
-            app.under_test, app.only_queues = False, None
-
+        host, sender = self._host, self._sender
+        connection = MemoryConnection(self.clock, host.connection.settings)
+        instance = Instance(host.declared, connection, only_queues=self._queues, failures=self.failures)
         async with contextlib.AsyncExitStack() as stack:
-            stack.callback(restore)
-            await stack.enter_async_context(app)
-            for runner in app.runners:
-                runner.report_failures(self.failures)
+            stack.callback(setattr, host, "under_test", host.under_test)
+            stack.callback(setattr, sender, "clock", sender.clock)
+            host.under_test, sender.clock = True, self.clock
+            await host.start(instance)
+            stack.push_async_callback(lambda: host.instance.stop())
             self._stack = stack.pop_all()
         await self.settle()
         return self
@@ -159,7 +128,7 @@ class AppTest:
         await self._stack.aclose()
 
     def __enter__(self) -> BlockingAppTest:
-        blocking = BlockingAppTest(self, lambda: self._app.runners)
+        blocking = BlockingAppTest(self, lambda: self._host.instance.runners)
         self._end = blocking._close
         return blocking
 
@@ -174,9 +143,14 @@ class AppTest:
         `timestamp_ms` is its time in ms since 1970. Default: the time of the test's clock. If the topic has no declared
         type, text is stored as other clients store it.
         """
-        await self._app.schemas.register(topic)
-        key_bytes, value_bytes = self._app.to_bytes(topic, key, value, plain=True)
-        sent = await self._app.send_bytes(topic, value_bytes, key=key_bytes, headers=headers, timestamp_ms=timestamp_ms)
+        await self._sender.schemas.register(topic)
+        declared = self._host.declared.topics.get(topic)
+        if declared is not None and declared.is_untyped and type(value) is str and reads_as_text(value):
+            key, value = declared.encode(key, None)[0], value.encode()
+        else:
+            key, value = self._sender.to_bytes(topic, key, value)
+        send = self._sender.app.send_bytes  # it works in any event loop
+        sent: Sent = await send(topic, value, key=key, headers=headers, timestamp_ms=timestamp_ms)
         await self.settle()
         return sent
 
@@ -199,7 +173,7 @@ class AppTest:
     async def records(self, topic: str) -> list[ConsumerRecord]:
         """Return all records of a topic, partition by partition, with the declared types."""
         found = self.engine.topics.get(topic)
-        declared = self._app.topics.get(topic)
+        declared = self._host.declared.topics.get(topic)
         if found is None:
             return []
         raw = [record for number in range(found.partitions) for record in await self._partition(found, number)]
@@ -262,7 +236,7 @@ class AppTest:
             for number in range(topic.partitions):
                 key = self.engine.log.partitions.get(topic, number).keys.delayed
                 found += map(int, self._server.command("ZRANGEBYSCORE", key, *later)[1:])
-        found += [await each.next_due_ms() for each in self._app.runners]
+        found += [await each.next_due_ms() for each in self._host.instance.runners]
         return min((each for each in found if each is not None and each > self.clock.now_ms()), default=None)
 
     def _move_clock(self, now_ms: int) -> None:
@@ -278,8 +252,8 @@ class AppTest:
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             raise TimeoutError(
-                f"Handlers still run after {timeout_s} s: {self._app.health()}. To test a handler that hangs, send with"
-                " `app.send`, then move the clock with `advance`."
+                f"Handlers still run after {timeout_s} s: {self._host.instance.health()}. To test a handler that hangs,"
+                " send with `app.send`, then move the clock with `advance`."
             ) from None
 
     async def _all_done(self) -> bool:
@@ -296,14 +270,13 @@ class AppTest:
 
     async def _all(self, check: Callable[[Runner], Awaitable[bool]]) -> bool:
         """Whether all runners pass. The check awaits, so it counts only if no record has begun or ended meanwhile."""
-        before = self._activity()
-        return all([await check(each) for each in self._app.runners]) and before == self._activity()
+        before, runners = self._activity(), self._host.instance.runners
+        return all([await check(each) for each in runners]) and before == self._activity()
 
     def _activity(self) -> list[object]:
         """See `Runner.activity`. Raises what stopped the app."""
-        activity = [each.activity() for each in self._app.runners]
-        if self._app.failure is not None:
-            raise self._app.failure
+        activity = [each.activity() for each in self._host.instance.runners]
+        self._host.instance.supervisor.check()
         return activity
 
     async def _partition(self, topic: Topic, number: int) -> list[ConsumerRecord]:

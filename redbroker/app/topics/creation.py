@@ -9,17 +9,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.app.handlers.subscription import DeclaredTopic, Subscription
-from redbroker.app.jobs.options import QueueOptions
 from redbroker.app.retries import FAILURE_BYTES_MAX
+from redbroker.app.topics.declared import DeclaredTopic, TopicReader
 from redbroker.app.topics.own_topics import FOR_WORK, complete, complete_for_work, for_dead_letters
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
-from redbroker.base.retry_topics import retry_pattern
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.settings.kafka_configs.values import ConfigValue, parse_configs
 
@@ -35,15 +32,15 @@ BYTES_MAX = (1 << 31) - 1
 READABLE_BYTES = int(ConsumerConfig.model_fields["batch_bytes_max"].default) + FAILURE_BYTES_MAX
 """The largest record that a consumer can read, plus the headers of a failure."""
 
-TopicUser = Subscription | QueueOptions
-
 
 class AppTopics:
     """Creates the topics of a running app."""
 
-    def __init__(self, engine: Engine, declared: Mapping[str, DeclaredTopic], users: Sequence[TopicUser]) -> None:
-        self._engine, self._declared, self._users = engine, declared, users
-        self._queues = {name for each in users if isinstance(each, QueueOptions) for name in each.topics}
+    def __init__(
+        self, engine: Engine, declared: Mapping[str, DeclaredTopic], subscriptions: Sequence[TopicReader],
+        queues: Sequence[TopicReader],
+    ) -> None:  # fmt: skip
+        self._engine, self._declared, self._users, self._queues = engine, declared, [*subscriptions, *queues], queues
         self._creating = asyncio.Lock()
 
     async def create(self) -> None:
@@ -56,17 +53,11 @@ class AppTopics:
         for name, declared in self._declared.items():
             found = await topics.ensure(name, declared.new_partitions, declared.configs)
             _compare_partitions(declared, found)
-            if name not in self._queues:
+            if not any(each.has_work_in(name) for each in self._queues):
                 _compare_configs(declared, found)
-        for found in [each for name, each in topics.all().items() if self._has_work(name)]:
-            await complete_for_work(topics, found)
-
-    def _has_work(self, name: str) -> bool:
-        """Whether this is a topic of a queue, or a retry topic, also one from a time with more attempts."""
-        return name in self._queues or any(
-            re.fullmatch(retry_pattern(each.topic.name, each.group), name)
-            for each in self._users if isinstance(each, Subscription)
-        )  # fmt: skip
+        for name, found in list(topics.all().items()):
+            if any(each.has_work_in(name) for each in self._users):
+                await complete_for_work(topics, found)
 
     async def create_again(self, name: str) -> None:
         """Create a topic of this app that was deleted, as declared. The producer would create it with the defaults."""
@@ -81,7 +72,7 @@ class AppTopics:
                 with contextlib.suppress(KafkaError):  # the producer tries it again and reports the error
                     await self.create()
 
-    async def _create_for(self, users: list[TopicUser]) -> None:
+    async def _create_for(self, users: list[TopicReader]) -> None:
         """Create the topics of subscriptions and queues, with their retry and dead-letter topics.
 
         A retry or dead-letter topic has as many partitions as the largest topic whose records it stores. It accepts

@@ -14,6 +14,7 @@ import pytest
 
 from redbroker.app.calls.context import Context
 from redbroker.app.calls.handler import LATE_MAX, Handler
+from redbroker.app.calls.threads import Threads
 from redbroker.app.retries import History
 from redbroker.base.error_text import line_of
 from redbroker.client.clock import ManualClock
@@ -96,9 +97,9 @@ async def coroutine(order: str, ctx: Context) -> Any:
 async def test_a_handler_receives_value_and_context_as_its_signature_asks(
     function: Callable[..., Any], expected: Any
 ) -> None:
-    handler = Handler(function)
+    handler = Handler(function, threads=(threads := Threads()))
     assert await handler.run("tea", CONTEXT) == expected
-    handler.close()
+    threads.close()
 
 
 def generator(order: str) -> Any:
@@ -203,14 +204,14 @@ async def test_timeout_s_uses_the_clock_of_the_app() -> None:
     clock.advance(1)
     with pytest.raises(TimeoutError, match=r"hangs took longer than timeout_s \(30\)") as late:
         await running
-    assert line_of(late.value).startswith(" (test_handlers.py:")
+    assert line_of(late.value).startswith(" (test_handler.py:")
     assert line_of(late.value).endswith(" in hangs)")
     assert late.value.__suppress_context__
 
 
 async def test_calls_that_never_return_are_limited() -> None:
     free = threading.Event()
-    handler = Handler(lambda value: free.wait(), 0.01)
+    handler = Handler(lambda value: free.wait(), 0.01, threads=(threads := Threads()))
     for _ in range(0, LATE_MAX, 50):
         handler.check_threads()
         found = await asyncio.gather(*(handler.run("tea", CONTEXT) for _ in range(50)), return_exceptions=True)
@@ -225,4 +226,4 @@ async def test_calls_that_never_return_are_limited() -> None:
                 break
             except RuntimeError:
                 await asyncio.sleep(0.01)
-    handler.close()
+    threads.close()

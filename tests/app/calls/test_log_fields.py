@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import io
 import json
 import logging
@@ -16,6 +17,7 @@ import pytest
 import structlog
 
 from redbroker import RedBroker, Retry, add_log_fields
+from tests.support.programs import run_program
 
 log = logging.getLogger("shop")
 PERCENT = "%(topic)s/%(partition)d/%(offset)d %(group)s %(attempt)d %(message)s"
@@ -33,6 +35,7 @@ class Written(logging.StreamHandler):
 
 @pytest.fixture
 def written(caplog: pytest.LogCaptureFixture) -> Iterator[Written]:
+    RedBroker()
     caplog.set_level("INFO")
     handler = Written(io.StringIO())
     handler.setFormatter(logging.Formatter(PERCENT))
@@ -161,3 +164,27 @@ async def test_a_task_that_continues_after_its_handler_names_no_record(written: 
     handled.set()
     await tasks[0]
     assert written.lines() == ["-/-1/-1 - 0 later"]
+
+
+def test_formats_have_the_fields_from_the_first_app_on() -> None:
+    program = """
+import logging, sys
+from redbroker import RedBroker
+logging.basicConfig(format="%(topic)s %(offset)d %(message)s", stream=sys.stdout)
+RedBroker()
+wrapped = logging.Logger.makeRecord
+RedBroker()
+logging.warning(logging.Logger.makeRecord is wrapped)
+"""
+    assert run_program(program) == "- -1 True\n"
+
+
+@pytest.mark.parametrize(("text", "style"), [("%(topic)s", "%"), ("{topic}", "{"), ("$topic", "$")])
+def test_logging_has_the_undocumented_names_that_are_wrapped(text: str, style: Any) -> None:
+    found = logging.Formatter(text, style=style, defaults={"group": "none"})._style
+    assert found._defaults == {"group": "none"}  # type: ignore[attr-defined]
+    assert type(found).format is logging.PercentStyle.format
+    with pytest.raises(ValueError, match="topic") as raised:
+        inspect.unwrap(logging.PercentStyle.format)(found, logging.makeLogRecord({}))
+    assert isinstance(raised.value.__context__, KeyError)
+    assert raised.value.__context__.args == ("topic",)

@@ -11,6 +11,7 @@ from prometheus_client import CollectorRegistry
 from redbroker import BatchContext, RedBroker
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
+from tests.support.apps import host_of, instance_of
 from tests.support.reading import FIRST, append, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -49,7 +50,7 @@ async def test_without_a_wait_a_batch_has_what_arrived_during_the_one_before(con
         await until(lambda: calls)
         for number in (1, 2, 3):
             await orders.send(number)
-        await until(lambda: app.running[0].executor.in_flight == 4)
+        await until(lambda: instance_of(app).handlers[0].executor.in_flight == 4)
         free.set()
         await until(lambda: len(calls) == 2)
     assert calls == [[0], [1, 2, 3]]
@@ -68,7 +69,7 @@ async def test_a_slow_batch_pauses_only_its_partition_and_is_reported(valkey: Se
         seen[partition] += numbers
 
     async with app:
-        topic = await app.existing_topic("orders")
+        topic = await host_of(app).declared.sender.existing_topic("orders")
         for partition in seen:
             await append(app.connection, topic, *(b"%d" % each for each in range(3_000)), partition=partition)
         await until(lambda: len(seen[1]) == 3_000 and not app.health()["healthy"])
@@ -90,11 +91,11 @@ async def test_a_stop_commits_neither_waiting_records_nor_a_cancelled_batch(
     @app.topic("orders", value=int).subscribe(group="g", batch=3, dlq="dead", drain_s=30 if finishes else 0.05)
     async def handle(numbers: list[int]) -> None:
         calls.append(numbers)
-        await until(lambda: finishes and app.running[0].executor.in_flight == 3 and stopping)
+        await until(lambda: finishes and instance_of(app).handlers[0].executor.in_flight == 3 and stopping)
 
     stopping = False
     async with app:
-        await until(lambda: calls and app.running[0].executor.in_flight == 6)
+        await until(lambda: calls and instance_of(app).handlers[0].executor.in_flight == 6)
         stopping = True
     assert (calls, await committed(connection)) == ([[0, 1, 2]], expected)
 

@@ -15,6 +15,7 @@ import pytest
 
 from redbroker import Avro, BatchContext, Context, RedBroker, Retry
 from redbroker.client.connection import Connection
+from tests.support.apps import instance_of
 from tests.support.reading import FIRST, append, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -106,8 +107,8 @@ async def test_a_record_that_stops_the_app_is_the_first_that_is_not_committed(
     app = RedBroker(connection)
     app.topic("orders", value=int).subscribe(group="g", batch=9, to="results", exactly_once=exactly_once)(lambda n: n)
     async with app:
-        await until(lambda: app.failure is not None)
-    assert "cannot be decoded" in str(app.failure)
+        await until(lambda: instance_of(app).failure is not None)
+    assert "cannot be decoded" in str(instance_of(app).failure)
     assert (await connection.engine.offsets.fetch("g", [FIRST]))[FIRST].offset == 2
     async with reader(connection, "results") as results:
         assert await values(results, 2) == [b"0", b"1"]
@@ -123,9 +124,9 @@ async def test_a_failure_without_a_dlq_stops_the_app_before_it_stores_or_commits
         ctx.records[1].fail(ValueError("final"))
 
     async with app:
-        [runner] = app.running
-        await until(lambda: app.failure is not None)
-    assert (str(app.failure), runner.counts.retried) == ("final", 0)
+        [runner] = instance_of(app).handlers
+        await until(lambda: instance_of(app).failure is not None)
+    assert (str(instance_of(app).failure), runner.counts.retried) == ("final", 0)
     assert all(each.offset <= 0 for each in (await connection.engine.offsets.fetch("g", [FIRST])).values())
 
 
@@ -215,7 +216,7 @@ async def test_the_schemas_of_all_records_are_loaded() -> None:
     for number, field in enumerate(("a", "b")):
         async with (writer := app_with(field)).test():
             await writer.topics["orders"].register_schemas()
-            stored.append(writer.to_bytes("orders", None, {"id": number, field: 1})[1])
+            stored.append(writer.topics["orders"].encode(None, {"id": number, field: 1})[1])
     app = app_with("c")
     app.topics["orders"].subscribe(group="g", batch=2, batch_wait="1s")(calls.append)
     async with app.test() as t:

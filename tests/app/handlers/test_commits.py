@@ -24,6 +24,7 @@ from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import Commit
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.reconciliation import LEAVE
+from tests.support.apps import instance_of
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
@@ -69,7 +70,7 @@ async def test_a_record_that_makes_every_member_lose_its_partition_becomes_a_dea
             assert group is not None
             [member] = group.members
             await connection.engine.groups.consumer_heartbeat("g", ConsumerHeartbeat(member, LEAVE))
-        await until(lambda: app.running[0].counts.dead == 1)
+        await until(lambda: instance_of(app).handlers[0].counts.dead == 1)
         await app.send("work", "last")
         await until(lambda: seen[-1] == "last")
     assert seen.count("poison") == 3, "the first delivery is not counted"

@@ -41,10 +41,10 @@ async def test_retries_that_are_done_are_deleted_regularly(valkey: Server, monke
         for order in ("tea", "milk", "slow", "last"):
             await app.send("orders", order)
         await until(lambda: seen.count("slow") == 2)
-        while await records_in(app.engine, "orders.billing.retry-1") != 2:  # noqa: ASYNC110
+        while await records_in(app.connection.engine, "orders.billing.retry-1") != 2:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
         await until_called(finished_retries, "delete_before", 3)
-        assert await records_in(app.engine, "orders.billing.retry-1") == 2
+        assert await records_in(app.connection.engine, "orders.billing.retry-1") == 2
 
 
 async def test_an_app_that_stops_leaves_only_retries_that_are_not_done(valkey: Server) -> None:
@@ -55,7 +55,7 @@ async def test_an_app_that_stops_leaves_only_retries_that_are_not_done(valkey: S
             await app.send("orders", order)
         await until(lambda: seen.count("slow") == 2)
     async with app.sending():
-        assert await records_in(app.engine, "orders.billing.retry-1") == 1
+        assert await records_in(app.connection.engine, "orders.billing.retry-1") == 1
 
 
 @pytest.mark.virtual_time
@@ -64,7 +64,7 @@ async def test_retries_of_another_group_in_the_same_topic_stay(valkey: Server, m
     monkeypatch.setattr(finished_retries, "PURGE_S", 0.05)
     app, seen = service(valkey.url, "orders.eu")
     async with app, asyncio.timeout(20):
-        engine = app.engine
+        engine = app.connection.engine
         orders = await engine.topics.create("orders", 1)
         await engine.offsets.commit("eu.billing", [Commit(orders.name, 0, 0)])
         await app.send("orders.eu", "tea")

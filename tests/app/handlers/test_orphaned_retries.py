@@ -11,6 +11,7 @@ from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
 from redbroker.app.retries import Retry
 from redbroker.client.connection import Connection
 from redbroker.engine.groups.offsets import Commit
+from tests.support.apps import instance_of
 from tests.support.waiting import until
 
 
@@ -28,7 +29,7 @@ async def test_a_renamed_group_warns_about_records_in_its_old_retry_topics(
 
     async with service("old/name") as app:
         await app.send("work", "x")
-        await until(lambda: app.running[0].counts.retried == 1 and app.running[0].postponed)
+        await until(lambda: instance_of(app).handlers[0].counts.retried == 1 and instance_of(app).handlers[0].postponed)
     for group, warned in (("old/name", False), ("new", True)):
         caplog.clear()
         async with service(group):

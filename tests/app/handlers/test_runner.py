@@ -17,6 +17,7 @@ from redbroker.client.connection import Connection
 from redbroker.client.consumer.consumer import Consumer
 from redbroker.client.types import ConsumerRecord
 from redbroker.wire.records import read_header
+from tests.support.apps import instance_of
 from tests.support.reading import FIRST, append, committed
 from tests.support.servers import Server
 from tests.support.transactions import begun
@@ -115,7 +116,7 @@ async def test_a_restart_keeps_waiting_retries(connection: Connection) -> None:
 
     async with service() as app:
         await app.topics["work"].send("x")
-        await until(lambda: attempts == [1] and bool(app.running[0].postponed))
+        await until(lambda: attempts == [1] and bool(instance_of(app).handlers[0].postponed))
     async with service():
         await until(lambda: len(attempts) == 2)
     assert attempts == [1, 2]
@@ -143,9 +144,9 @@ async def test_waiting_retries_are_handled_after_retry_settings_change(valkey: S
 
     async with service(retry=Retry(attempts=5, backoff="fixed", backoff_s=0.3), dlq="dead") as app:
         await until(lambda: app.health()["subscriptions"][0]["partitions"] == 5)
-        await app.running[0].consumer.position(TopicPartition("work", 0))
+        await instance_of(app).handlers[0].consumer.position(TopicPartition("work", 0))
         await app.topics["work"].send("x")
-        await until(lambda: seen == [1, 2, 3] and app.running[0].postponed)
+        await until(lambda: seen == [1, 2, 3] and instance_of(app).handlers[0].postponed)
     async with service(**options):
         await until(lambda: seen == [1, 2, 3, 4])
 
@@ -173,7 +174,7 @@ async def test_a_batch_that_cannot_be_decoded_becomes_one_dead_letter(connection
         await append(app.connection, topic, b"first")
         await append(app.connection, topic, bytes(50_000), b"2", codec="gzip")
         await append(app.connection, topic, b"last")
-        await until(lambda: seen == [b"first", b"last"] and app.running[0].counts.dead == 1)
+        await until(lambda: seen == [b"first", b"last"] and instance_of(app).handlers[0].counts.dead == 1)
     async with Consumer("dead", storage=connection, auto_offset_reset="earliest") as consumer:
         dead = await anext(consumer)
     assert read_header(dead.value).count == 2
@@ -191,8 +192,8 @@ async def test_a_record_much_larger_than_its_compressed_batch_can_be_retried(val
     async with app:
         topic = app.connection.engine.topics.all()["work"]
         await append(app.connection, topic, bytes(3_000_000), codec="gzip")
-        await until(lambda: app.failure is not None or app.running[0].counts.dead == 1)
-        assert app.failure is None
+        await until(lambda: instance_of(app).failure is not None or instance_of(app).handlers[0].counts.dead == 1)
+        assert instance_of(app).failure is None
 
 
 async def test_a_record_that_fails_while_redis_is_unreachable_is_retried_later(valkey: Server) -> None:
@@ -207,11 +208,15 @@ async def test_a_record_that_fails_while_redis_is_unreachable_is_retried_later(v
     async with app:
         try:
             await app.send("work", "tea")
-            await until(lambda: app.failure is not None or app.running[0].executor.oldest_s > 0.8)
+            await until(
+                lambda: instance_of(app).failure is not None or instance_of(app).handlers[0].executor.oldest_s > 0.8
+            )
         finally:
             valkey.cont()
-        await until(lambda: app.failure is not None or app.running[0].counts.handled > 0)  # or 3: late ones count, too
-        assert app.failure is None
+        await until(
+            lambda: instance_of(app).failure is not None or instance_of(app).handlers[0].counts.handled > 0
+        )  # or 3: late ones count, too
+        assert instance_of(app).failure is None
 
 
 async def test_no_exception_of_a_handler_stops_the_group(
@@ -234,7 +239,7 @@ async def test_no_exception_of_a_handler_stops_the_group(
         async with app:
             for text in (*ends, "last"):
                 await app.send("work", text)
-            await until(lambda: app.running[0].counts.dead == len(ends) and ("last", 1) in seen)
+            await until(lambda: instance_of(app).handlers[0].counts.dead == len(ends) and ("last", 1) in seen)
     assert sorted(seen) == sorted([("last", 1), *((text, attempt) for text in ends for attempt in (1, 2))])
     assert (await committed(connection, "g"))[TopicPartition("work", 0)] == len(ends) + 1
     messages = [record.getMessage() for record in caplog.records]
@@ -262,7 +267,7 @@ async def test_a_slow_record_does_not_delay_other_partitions(valkey: Server) -> 
     async with app:
         await until(lambda: len(seen) == 4)
         gate.set()
-        await until(lambda: app.running[0].counts.handled == 8_000)
+        await until(lambda: instance_of(app).handlers[0].counts.handled == 8_000)
 
 
 async def test_records_in_flight_are_limited(connection: Connection) -> None:
@@ -271,7 +276,7 @@ async def test_records_in_flight_are_limited(connection: Connection) -> None:
     @app.topic("work", key=str, value=str, partitions=2).subscribe(group="g", parallel_by_key=8)
     async def handle(text: str) -> None:
         nonlocal most, count
-        most = max(most, app.running[0].executor.in_flight)
+        most = max(most, instance_of(app).handlers[0].executor.in_flight)
         await asyncio.sleep(0)
         count += 1
 
@@ -296,7 +301,7 @@ async def test_a_handler_that_hangs_makes_the_app_unhealthy(valkey: Server) -> N
 
     async with app:
         await app.send("work", 0, key="hangs")
-        await until(lambda: app.running[0].executor.in_flight == 1)
+        await until(lambda: instance_of(app).handlers[0].executor.in_flight == 1)
         assert app.health()["healthy"]
 
         async def send_until_unhealthy() -> None:
@@ -335,7 +340,7 @@ async def test_a_redis_restart_loses_and_reorders_no_records() -> None:
             server.restart()
             await asyncio.wait_for(sending, 60)
             await until(lambda: len(set(seen)) == 600, 60)
-            assert app.failure is None
+            assert instance_of(app).failure is None
         for key in range(5):
             first = list(dict.fromkeys(number for number in seen if number % 5 == key))
             assert first == sorted(first)
@@ -345,11 +350,11 @@ async def test_lag_reaches_zero_behind_a_transaction(connection: Connection) -> 
     app, seen = RedBroker(connection), list[str]()
     app.topic("orders", value=str, partitions=1).subscribe(group="g")(seen.append)
     async with app:
-        writer, topic = await begun(connection), app.engine.topics.all()["orders"]
+        writer, topic = await begun(connection), app.connection.engine.topics.all()["orders"]
         for text, commit in ((b"a", True), (b"wrong", False)):
             await writer.write(topic, 0, text)
             await writer.end(commit=commit)
-        await until(lambda: seen == ["a"] and app.running[0].commits.partitions[FIRST].offset == 4)
+        await until(lambda: seen == ["a"] and instance_of(app).handlers[0].commits.partitions[FIRST].offset == 4)
     assert await committed(connection, "g") == {FIRST: 4}  # two records and two markers
 
 
@@ -362,9 +367,9 @@ async def test_a_running_handler_keeps_the_markers_behind_its_record_uncommitted
             await free.wait()
 
     async with app:
-        writer, topic = await begun(connection), app.engine.topics.all()["orders"]
+        writer, topic = await begun(connection), app.connection.engine.topics.all()["orders"]
         await writer.write(topic, 0, b"a")
         await writer.write(topic, 0, b"b")
         await writer.end(commit=True)
-        await until(lambda: app.running[0].executor.oldest_s > 0.3)
+        await until(lambda: instance_of(app).handlers[0].executor.oldest_s > 0.3)
     assert await committed(connection, "g") == {FIRST: 1}

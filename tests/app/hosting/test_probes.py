@@ -20,6 +20,7 @@ from redbroker import RedBroker, SettingsError
 from redbroker.app.hosting.metrics import AppMetrics
 from redbroker.app.hosting.probes import routes, server, state
 from redbroker.settings.config import Settings, host_and_port
+from tests.support.apps import host_of, instance_of
 from tests.support.programs import run_program
 from tests.support.servers import Server, free_port, wait_until
 from tests.support.warm_python import WARM
@@ -55,7 +56,7 @@ class Service:
                 yield self
             finally:
                 self.go.set()
-                wait_until(lambda: ended.done() or self.app.is_running)
+                wait_until(lambda: ended.done() or instance_of(self.app).is_running)
                 self.stop()
                 ended.result(30)
         assert not is_open(self.port)
@@ -63,7 +64,7 @@ class Service:
     def stop(self) -> None:
         """What SIGTERM does in the main thread."""
         with contextlib.suppress(AttributeError, RuntimeError):  # it has stopped
-            self.app.loop.call_soon_threadsafe(self.app._ended.set)
+            host_of(self.app).calls.loop.call_soon_threadsafe(instance_of(self.app).supervisor.ended.set)
 
     def handle(self, how: str) -> None:
         self.wait_for("ready")
@@ -176,7 +177,7 @@ def test_scrapes_share_a_response_and_a_failing_metric_stops_nothing(
 ) -> None:
     service, own, values = Service(valkey.url), Gauge("own", "Of the program."), [7]
     own.set_function(values.pop)  # fails the second time
-    REGISTRY.register(registered := AppMetrics(service.app))
+    REGISTRY.register(registered := AppMetrics(host_of(service.app)))
     request.addfinalizer(lambda: [REGISTRY.unregister(each) for each in (own, registered)])
     monkeypatch.setattr(routes, "SHARED_S", 1)
     with service.running():

@@ -47,7 +47,7 @@ async def reason(sent: SentJob, then: Callable[[], Awaitable[object]] | None = N
 
 @pytest.mark.virtual_time
 async def test_a_cancelled_job(jobs: Queue[str]) -> None:
-    engine = jobs.app.engine
+    engine = jobs.app.connection.engine
     topic = engine.topics.all()["jobs"]
     for cancel in (lambda: jobs.cancel("one"), lambda: cancel_job(engine, "jobs", "one")):
         for delay in ("1h", None):
@@ -73,7 +73,7 @@ async def test_nothing_is_stored_for_cancelled_jobs_without_a_result(jobs: Queue
 
 @pytest.mark.virtual_time
 async def test_another_job_with_the_same_unique_text(jobs: Queue[str]) -> None:
-    engine = jobs.app.engine
+    engine = jobs.app.connection.engine
     first = await jobs.send("a", unique="one", delay="1h")
     second = await jobs.send("b", unique="one", result=True)
     assert (second.id, second.is_new) == (first.id, False)
@@ -96,7 +96,7 @@ async def test_another_job_with_the_same_unique_text(jobs: Queue[str]) -> None:
 @pytest.mark.parametrize("delay", [None, 0.001])
 @pytest.mark.virtual_time
 async def test_a_job_that_is_deleted_or_skipped(jobs: Queue[str], delay: float | None) -> None:
-    engine = jobs.app.engine
+    engine = jobs.app.connection.engine
     topic = engine.topics.all()["jobs"]
     share, limits = engine.shares.of(topic, 0, "jobs"), ShareLimits()
 
@@ -130,7 +130,7 @@ async def test_the_wait_continues_after_a_restart_of_redis() -> None:
             server.kill()
             await asyncio.sleep(1.2)
             await asyncio.to_thread(server.start)
-            await repeated(lambda: other.engine.results.store(early.id, b'="done"'))
+            await repeated(lambda: other.connection.engine.results.store(early.id, b'="done"'))
             assert await waiting[0] == "done"
             assert not waiting[1].done()
             server.kill()

@@ -14,6 +14,7 @@ from redbroker.app.testing.app_test import AppTest
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.shares.shares import ShareLimits, SharePartition
+from tests.support.apps import host_of
 from tests.support.waiting import until
 
 LIMITS = ShareLimits(dead_letters=True)
@@ -41,7 +42,9 @@ class Place:
 
     def __init__(self, app: RedBroker, share: SharePartition) -> None:
         self.share, self.lossy = share, LossyShare(share)
-        self.partition = LockedPartition(self.lossy, "ann", LIMITS, app.clock, lambda name, task: None)  # type: ignore[arg-type]
+        self.partition = LockedPartition(
+            self.lossy, "ann", LIMITS, host_of(app).declared.sender.clock, lambda name, task: None
+        )  # type: ignore[arg-type]
 
     async def lock(self, offset: int) -> LockedJob | None:
         self.partition.begin_read()

@@ -131,7 +131,7 @@ async def test_a_job_is_killed_if_its_lock_is_lost(valkey: Server, notes: Notes)
     async with app:
         await work.send()
         pids = await hanging(notes)
-        await app.engine.shares.of(app.engine.topics.all()["work"], 0, "work").move(0)
+        await app.connection.engine.shares.of(app.connection.engine.topics.all()["work"], 0, "work").move(0)
         await until(lambda: not any(map(exists, pids)))
 
 
@@ -164,7 +164,7 @@ async def test_values_results_and_errors_are_those_of_a_thread(valkey: Server, n
 
 
 async def dead_letters(app: RedBroker, topic: str) -> list[dict[str, Any]]:
-    found = await read_partition(app.engine, app.engine.topics.all()[topic])
+    found = await read_partition(app.connection.engine, app.connection.engine.topics.all()[topic])
     return [dict(record.headers) for each in found.batches for record in iter_records(each.batch)]
 
 

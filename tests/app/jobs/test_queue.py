@@ -21,6 +21,7 @@ from redbroker.app.jobs.job_results import JobError
 from redbroker.app.jobs.levels import PRIORITIES
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.retries import Retry
+from tests.support.apps import host_of
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
 
@@ -97,11 +98,11 @@ async def test_advance_finishes_the_jobs_that_can_run_now_and_runs_each_retry_at
     @jobs.worker
     def fail(name: str) -> None:
         time.sleep(0.02)
-        seen.append((name, app.clock.now_ms() / 1000 - began_s))
+        seen.append((name, host_of(app).declared.sender.clock.now_ms() / 1000 - began_s))
         raise ValueError(name)
 
     async with app.test() as t:
-        began_s = app.clock.now_ms() / 1000
+        began_s = host_of(app).declared.sender.clock.now_ms() / 1000
         await jobs.send("settled")
         await t.settle()
         await t.advance(10)
@@ -313,7 +314,9 @@ async def test_a_delayed_job_starts_at_its_time() -> None:
     app, emails, seen = service()
     async with app.test() as t:
         await emails.send(Email("ann"), delay="30m")
-        await emails.send(Email("eve"), at=datetime.fromtimestamp(app.clock.now_ms() / 1000 + 3600, UTC))
+        await emails.send(
+            Email("eve"), at=datetime.fromtimestamp(host_of(app).declared.sender.clock.now_ms() / 1000 + 3600, UTC)
+        )
         await emails.send(Email("joe"), at=datetime(2020, 1, 1, tzinfo=UTC))
         await t.settle()
         assert seen == [("joe", 1)]
@@ -402,7 +405,7 @@ async def test_the_id_of_a_job_is_the_same_for_sender_and_worker() -> None:
         seen.append((job.id, job.headers, job.key, job.sent_at.timestamp() * 1000))
 
     async with app.test() as t:
-        began_ms = app.clock.now_ms()
+        began_ms = host_of(app).declared.sender.clock.now_ms()
         sent = [
             await emails.send("ann", key="k", headers={"a": "b"}),
             await emails.send("ann", key="k", headers={"a": "b"}, result=True),

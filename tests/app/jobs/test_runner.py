@@ -24,6 +24,7 @@ from redbroker.app.jobs.job import Job
 from redbroker.app.jobs.queue import Queue
 from redbroker.client.errors import DeliveryError
 from redbroker.wire.records import iter_records
+from tests.support.apps import host_of, instance_of
 from tests.support.engines import read_partition
 from tests.support.moving_address import MovingAddress
 from tests.support.servers import Server
@@ -115,7 +116,7 @@ async def test_a_new_queue_has_one_partition_and_an_old_one_keeps_its_own(
     app.queue("old")
     app.queue("new")
     async with app:
-        topics = app.engine.topics
+        topics = app.connection.engine.topics
         assert [topics.get(name).partitions for name in ("old", "new", "new.dlq")] == [3, 1, 1]  # type: ignore[union-attr]
     warnings = [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
     assert not [each for each in warnings if "appendonly" not in each]  # the first test of a process gets this one
@@ -132,7 +133,7 @@ async def test_jobs_with_priorities_that_no_worker_runs_are_reported(
 
 async def test_a_compacted_topic_cannot_be_a_queue(valkey: Server) -> None:
     async with RedBroker(valkey.url) as app:
-        await app.engine.topics.create("users", 1, {"cleanup.policy": "compact"})
+        await app.connection.engine.topics.create("users", 1, {"cleanup.policy": "compact"})
     other = RedBroker(valkey.url)
     other.queue("users")
     with pytest.raises(ValueError, match=r"The topic users is compacted.*Fix: .* users --set cleanup.policy=delete"):
@@ -150,8 +151,8 @@ async def test_locks_are_renewed_and_jobs_retried_even_if_the_clock_is_set_back(
     async with first.app:
         await first.queue.send(1)
         await until(lambda: first.began)
-        now_ms = first.app.clock.now_ms
-        monkeypatch.setattr(first.app.clock, "now_ms", lambda: now_ms() - 600_000)
+        now_ms = host_of(first.app).declared.sender.clock.now_ms
+        monkeypatch.setattr(host_of(first.app).declared.sender.clock, "now_ms", lambda: now_ms() - 600_000)
         async with second.app:
             await until(lambda: first.ended)
         await first.queue.send(2)
@@ -276,7 +277,7 @@ async def test_after_a_pause_of_redis_finished_jobs_do_not_run_again(caplog: pyt
             server.cont()
             await service.queue.send(2)
             await until(lambda: 2 in service.ended)
-            await until(service.app.working[0].is_settled)
+            await until(instance_of(service.app).jobs[0].is_settled)
             assert service.ended == [1, 2]
 
 
@@ -286,8 +287,8 @@ async def test_a_consumer_group_cannot_have_the_name_of_a_queue(valkey: Server) 
     async with other:
         await until(lambda: other.health()["subscriptions"][0]["partitions"])
         async with service.app:
-            await until(lambda: service.app.failure)
-    assert "A consumer group has the name of the queue 'numbers'" in str(service.app.failure)
+            await until(lambda: instance_of(service.app).failure)
+    assert "A consumer group has the name of the queue 'numbers'" in str(instance_of(service.app).failure)
 
 
 @pytest.mark.virtual_time

@@ -19,6 +19,7 @@ from redbroker.app.jobs import sent_job
 from redbroker.app.jobs.attempt import Attempt
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.shares.results import Results
+from tests.support.apps import instance_of
 from tests.support.errors import error_of
 from tests.support.failures import configured
 from tests.support.servers import Server
@@ -134,7 +135,7 @@ async def test_a_cancelled_job_does_not_start_and_leaves_nothing(valkey: Server,
     service.go.set()
     async with service.app.sending():
         sent = await service.export.options(**options).send(1)
-        engine = service.app.engine
+        engine = service.app.connection.engine
         await asyncio.sleep(0.01)
         await engine.log.append_due(engine.topics.all()["work"], 0)
         waiting = asyncio.ensure_future(web.job(sent.id).result())
@@ -219,7 +220,7 @@ async def test_a_job_counts_as_running_only_while_a_process_has_it(
     service.go.set()
     async with service.app:
         await jobs[0].result()
-        await until(service.app.working[0].is_settled)
+        await until(instance_of(service.app).jobs[0].is_settled)
     assert service.seen.count("began") == 3
 
 
@@ -296,11 +297,11 @@ async def test_a_job_that_has_ended_without_a_result_has_failed(valkey: Server, 
     service = Service(valkey.url)
     async with service.app.sending():
         trimmed, lost = await service.export.send(1), await service.export.send(2)
-    await web.engine.topics.reload()
-    await web.engine.log.trim([(web.engine.topics.all()["work"], 0, 1)])
+    await web.connection.engine.topics.reload()
+    await web.connection.engine.log.trim([(web.connection.engine.topics.all()["work"], 0, 1)])
     assert "it was deleted" in (await reaches(web, trimmed.id, "failed")).error
     assert not await web.job(trimmed.id).cancel()
-    await web.engine.topics.delete("work")
+    await web.connection.engine.topics.delete("work")
     assert "its topic was deleted" in (await reaches(web, lost.id, "failed")).error
     with pytest.raises(JobError, match="its topic was deleted"):
         await web.job(lost.id).result(5)
@@ -332,8 +333,10 @@ async def test_a_job_that_ends_while_redis_is_full_is_not_repeated(valkey: Serve
 
 async def test_a_large_result_waits_while_redis_is_full(valkey: Server, web: RedBroker) -> None:
     with configured(valkey, "maxmemory", "1"):
-        await web.engine.results.store("small", bytes(4_096))
-        assert await error_of(web.engine.results.store("large", bytes(4_097))) is ErrorCode.KAFKA_STORAGE_ERROR
+        await web.connection.engine.results.store("small", bytes(4_096))
+        assert (
+            await error_of(web.connection.engine.results.store("large", bytes(4_097))) is ErrorCode.KAFKA_STORAGE_ERROR
+        )
 
 
 @pytest.mark.virtual_time
@@ -341,11 +344,11 @@ async def test_a_cancellation_that_no_replica_has_confirmed_can_be_repeated(valk
     app = RedBroker(valkey.url, acks=1)
     queue = app.queue("q")
     async with app.sending():
-        app.engine.results._copies = lambda topic, slot: 2
+        app.connection.engine.results._copies = lambda topic, slot: 2
         began_s = asyncio.get_running_loop().time()
         first = await queue.send(b"x", result=True, delay="1h", unique="u")
         assert asyncio.get_running_loop().time() < began_s + 1  # acks=1 waits for no replica
         assert await error_of(first.cancel()) is ErrorCode.REQUEST_TIMED_OUT
-        app.engine.results._copies = lambda topic, slot: 1
+        app.connection.engine.results._copies = lambda topic, slot: 1
         assert await first.cancel()
         assert (await queue.send(b"y", unique="u")).is_new

@@ -20,6 +20,7 @@ from redbroker.app.sending import app_loop
 from redbroker.base.errors import KafkaError
 from redbroker.client import blocking
 from redbroker.client.connection import Connection
+from tests.support.apps import host_of, instance_of
 from tests.support.programs import run_program
 from tests.support.servers import Server, free_port
 from tests.support.warm_python import WARM
@@ -147,7 +148,7 @@ def test_no_call_is_lost_while_the_app_stops_and_starts(valkey: Server) -> None:
         ended.set()
         for call in calls:
             call.result(20)
-    app.thread.close()
+    host_of(app).calls.thread.close()
     assert errors == []
     assert {*sent} == {*range(-1, 40)}
     assert asyncio.run(stored()) == len(sent)
@@ -236,8 +237,8 @@ def test_an_app_runs_in_a_thread(valkey: Server) -> None:
     mails.blocking.send("ann")
     assert ran.wait(10)
     assert signal.getsignal(signal.SIGTERM) is before
-    assert app.loop is not None
-    app.loop.call_soon_threadsafe(app._ended.set)
+    assert host_of(app).calls.loop is not None
+    host_of(app).calls.loop.call_soon_threadsafe(instance_of(app).supervisor.ended.set)
     thread.join(20)
     assert not thread.is_alive()
 
@@ -267,7 +268,7 @@ def test_calls_fail_soon_while_redis_is_away_and_work_when_it_is_back() -> None:
     assert max(durations_s(lambda: mails.blocking.send("ann"))) < app_loop.PATIENCE_S + 2
     with Server(port=port):
         assert mails.blocking.send("ann").id
-    app.thread.close()
+    host_of(app).calls.thread.close()
 
 
 def test_how_long_a_call_waits_for_redis_can_be_set() -> None:
@@ -280,7 +281,7 @@ def test_an_app_with_the_connection_of_an_event_loop_sends_from_a_thread(valkey:
         async with Connection(valkey.url) as connection:
             app = RedBroker(connection)
             await asyncio.to_thread(app.blocking.send, "orders", "tea")
-            app.thread.close()
+            host_of(app).calls.thread.close()
             async with app:
                 assert app.connection is connection
 
@@ -330,7 +331,7 @@ app, producer = RedBroker(sys.argv[1]), Producer(sys.argv[1]).open()
 mails = app.queue("mails", value=str)
 mails.blocking.send("ann")
 forked = threading.Event()
-app.calls.loop.call_soon_threadsafe(forked.wait)
+app._host.calls.loop.call_soon_threadsafe(forked.wait)
 time.sleep(0.3)
 if (child := ctypes.PyDLL(None).fork()) == 0:
     print(mails.blocking.send("ben").is_new, flush=True)

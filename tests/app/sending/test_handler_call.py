@@ -18,6 +18,7 @@ from redbroker.app.handlers import runner
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.retries import Retry
 from redbroker.client.types import Sent
+from tests.support.apps import host_of, instance_of
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -59,7 +60,7 @@ async def in_coroutine(sent: Awaitable[Any]) -> Any:
 
 def service(handle: Callable[[Context], Any], *, plain: bool, exactly_once: bool) -> RedBroker:
     """An app whose handler sends an invoice in each of two attempts, of which the first fails."""
-    APP.subscriptions.clear()
+    host_of(APP).declared.subscriptions.clear()
     options: dict[str, Any] = {"group": "billing", "retry": Retry(attempts=2, backoff_s=1), "dlq": "orders.dlq"}
     if plain:
 
@@ -239,17 +240,17 @@ async def test_a_job_for_later_is_stored_once_if_the_commit_is_repeated(
         await asyncio.Future()
 
     async def waiting() -> int:
-        topic = app.engine.topics.all()["mails"]
-        return sum([await app.engine.delayed.count(topic, number) for number in range(20)])
+        topic = app.connection.engine.topics.all()["mails"]
+        return sum([await app.connection.engine.delayed.count(topic, number) for number in range(20)])
 
     async with app:
-        app.running[0].consumer.commit = never  # type: ignore[method-assign]
+        instance_of(app).handlers[0].consumer.commit = never  # type: ignore[method-assign]
         await app.send("orders", "tea")
         await asyncio.wait_for(committing.wait(), 20)
         assert await waiting() == 1
     async with app:
         await until(lambda: len(ids) == 2 + fails)
-        await until(app.running[0].is_settled)
+        await until(instance_of(app).handlers[0].is_settled)
         assert await waiting() == 1
     assert len({*ids}) == 1
 

@@ -16,6 +16,7 @@ from redbroker.app.sending.outbox import DelayedJob
 from redbroker.base.errors import KafkaError
 from redbroker.client.connection import Connection
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
+from tests.support.apps import instance_of
 from tests.support.reading import FIRST, append, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -80,7 +81,7 @@ async def test_results_that_cannot_be_stored_yet_need_limited_memory(valkey: Ser
     async with app:
         for number in range(20):
             await app.topics["orders"].send(number, key=number)
-        [runner] = app.running
+        [runner] = instance_of(app).handlers
         await until(lambda: len(handled) >= 4 and runner.executor.in_flight == 1 and not runner._polling)
         assert len(handled) < 10
         free.set()
@@ -111,7 +112,7 @@ async def test_a_slow_commit_is_not_repeated(valkey: Server, monkeypatch: pytest
     app.topic("results", value=int, partitions=1)
     app.topic("orders", value=int, partitions=1).subscribe(group="g", to="results", exactly_once=True)(lambda n: n)
     async with app, reader(app.connection, "results") as consumer:
-        transactions, outbox = app.connection.engine.transactions, app.running[0].outbox
+        transactions, outbox = app.connection.engine.transactions, instance_of(app).handlers[0].outbox
         end = transactions.end
 
         async def end_late(*args: Any, **settings: Any) -> Any:
@@ -142,9 +143,9 @@ async def test_a_new_topic_with_the_name_of_a_deleted_one_is_read_from_its_start
 
     async with app, reader(app.connection, "results") as consumer:
         await orders.send(1)
-        await until(lambda: app.running[0].executor.in_flight)
-        await app.engine.topics.delete("orders")
-        await until(lambda: app.running[0].consumer._partitions[FIRST].rebalancing)
+        await until(lambda: instance_of(app).handlers[0].executor.in_flight)
+        await app.connection.engine.topics.delete("orders")
+        await until(lambda: instance_of(app).handlers[0].consumer._partitions[FIRST].rebalancing)
         free.set()
         assert await values(consumer, 1) == [b"1"]
         await orders.send(2)
@@ -170,7 +171,7 @@ async def test_handlers_continue_after_redis_has_lost_its_data() -> None:
             assert (await mails.send(0, delay=60)).id
             await orders.send(100)
             await until(lambda: 100 in handled)
-            while (await app.engine.offsets.fetch("g", [FIRST]))[FIRST].offset != 1:  # noqa: ASYNC110
+            while (await app.connection.engine.offsets.fetch("g", [FIRST]))[FIRST].offset != 1:  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
 
 
@@ -179,9 +180,9 @@ async def test_no_offset_is_committed_for_a_partition_that_was_lost_meanwhile(va
     app = RedBroker(valkey.url)
     app.topic("orders", value=int, partitions=1).subscribe(group="g", exactly_once=True)(print)
     async with app:
-        outbox = app.running[0].outbox
+        outbox = instance_of(app).handlers[0].outbox
         assert outbox is not None
-        await until(lambda: app.running[0].consumer.assignment())
+        await until(lambda: instance_of(app).handlers[0].consumer.assignment())
 
         async def lose() -> None:
             outbox.forget(FIRST)
@@ -189,7 +190,7 @@ async def test_no_offset_is_committed_for_a_partition_that_was_lost_meanwhile(va
         outbox.begin(ConsumerRecord("orders", 0, 0, 0, None, b"1")).delay(DelayedJob(0, lose))
         with pytest.raises(KafkaError, match="was lost while delayed jobs were stored"):
             await outbox.commit({FIRST: OffsetAndMetadata(1)}, None)
-        assert await app.engine.offsets.fetch("g") == {}
+        assert await app.connection.engine.offsets.fetch("g") == {}
 
 
 SERVICE = """

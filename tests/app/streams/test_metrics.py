@@ -7,6 +7,7 @@ from datetime import timedelta
 from prometheus_client import CollectorRegistry
 
 from redbroker import RedBroker, tumbling
+from tests.support.apps import instance_of
 
 
 async def test_streams_are_measured() -> None:
@@ -22,8 +23,8 @@ async def test_streams_are_measured() -> None:
     async with app.test() as t:
         for ms, cents in ((1_000, 5), (5_000, 0), (5_001, 5), (1_000, 5)):
             await t.send("orders", {"ms": ms, "cents": cents}, key="u1")
-        assert app.streams is not None
-        await app.streams.sizes.measure()
+        assert instance_of(app).streams is not None
+        await instance_of(app).streams.sizes.measure()
         assert value("records_total", operation="orders-source") == 4
         assert value("records_total", operation="filter-1") == 4
         assert value("records_total", operation="totals") == 3

@@ -13,6 +13,7 @@ from redbroker import RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.streams.applications import Applications
 from redbroker.streams.tasks.task import Task
+from tests.support.apps import instance_of
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -23,20 +24,20 @@ async def test_is_settled_raises_the_cause_if_the_streams_stop_meanwhile(
     app = RedBroker(valkey.url, application_id="shop")
     app.stream("orders", partitions=1).map(lambda value: 1 / value).to("shares")
     async with app:
-        streams = app.streams
+        streams = instance_of(app).streams
         assert streams is not None
         await until(streams.is_settled)
         end_offsets = streams.consumer.end_offsets
 
         async def stop_first(*partitions: Any) -> Any:
             await app.send("orders", 0)
-            await until(lambda: app.failure is not None)
+            await until(lambda: instance_of(app).failure is not None)
             return await end_offsets(*partitions)
 
         monkeypatch.setattr(streams.consumer, "end_offsets", stop_first)
         with pytest.raises(Exception) as caught:
             await streams.is_settled()
-        assert caught.value is app.failure
+        assert caught.value is instance_of(app).failure
 
 
 async def test_a_task_fails_when_the_time_to_close_is_over(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,6 +18,6 @@ async def test_a_missing_topic_gets_the_partitions_of_the_one_that_it_is_joined_
     app.stream("clicks").join(app.table("users"), lambda click, user: user).to("known")
     app.stream("alone").to("known")
     async with app.sending():
-        topics = app.engine.topics.all()
+        topics = app.connection.engine.topics.all()
     assert [topics[name].partitions for name in ("clicks", "users", "alone")] == [2, 2, 5]
     assert existing == "users" or topics["users"].configs["cleanup.policy"] == "compact"

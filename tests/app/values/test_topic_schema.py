@@ -24,6 +24,7 @@ from redbroker import (
     SettingsError,
 )
 from redbroker.app.values import topic_schema
+from tests.support.apps import instance_of
 from tests.support.schemas import (
     ORDER,
     ORDER_JSON,
@@ -248,7 +249,7 @@ async def test_the_time_limit_applies_again_after_the_wait(valkey: Server, regis
 
     async with app:
         await app.send("ids", 1)
-        await until(lambda: isinstance(app.failure, TimeoutError))
+        await until(lambda: isinstance(instance_of(app).failure, TimeoutError))
 
 
 async def test_the_time_limit_waits_for_the_last_of_several_sends(valkey: Server, registry: HttpRegistry) -> None:
@@ -265,9 +266,9 @@ async def test_the_time_limit_waits_for_the_last_of_several_sends(valkey: Server
     seen, registry.fault = collect(app, "orders"), "hang"
     async with app:
         await app.send("ids", 1)
-        await until(lambda: registry.failed >= 4 or app.failure)
+        await until(lambda: registry.failed >= 4 or instance_of(app).failure)
         registry.fault = None
-        await until(lambda: seen or app.failure)
+        await until(lambda: seen or instance_of(app).failure)
     assert seen == [Order(1, 5)]
     assert not topic_schema.PAUSED
 
@@ -370,8 +371,8 @@ async def test_a_rejected_schema_stops_streams_and_skips_no_record(valkey: Serve
     app.stream("ids", value=int, on_failure="skip", partitions=1).map(lambda id: Order(id, 0)).to("orders")
     async with app:
         await app.send("ids", 7)
-        await until(lambda: app.failure)
-        assert "rejects the value schema of orders" in str(app.failure)
+        await until(lambda: instance_of(app).failure)
+        assert "rejects the value schema of orders" in str(instance_of(app).failure)
 
 
 # --- declarations ----------------------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from pydantic import BaseModel, ConfigDict, validate_call
 from typing_extensions import TypedDict
 
 from redbroker.app.app import RedBroker
+from tests.support.apps import host_of
 
 T = TypeVar("T")
 
@@ -78,7 +79,7 @@ def result_of(declared: Any, handler: Callable[..., Any], kind: str) -> str:
     try:
         if kind == "topic":
             app.topic("orders", value=declared).subscribe(group="g")(handler)
-            return "logged" if app.subscriptions[0].check_handler() else "silent"
+            return "logged" if host_of(app).declared.subscriptions[0].check_handler() else "silent"
         queue = app.queue("orders", value=declared)
         queue.worker(handler)
         return "logged" if queue.workers[0].check_annotation(queue.options.value_type) else "silent"
@@ -158,4 +159,4 @@ async def test_a_careless_annotation_is_logged_once_and_its_handler_runs(caplog:
 def test_a_deserializer_without_a_declared_type_may_return_anything() -> None:
     app = RedBroker("redis://localhost:1")
     app.topic("orders", value_deserializer=lambda data: data).subscribe(group="g", batch=5)(handler_of(list[Order]))
-    assert app.subscriptions[0].check_handler() is None
+    assert host_of(app).declared.subscriptions[0].check_handler() is None

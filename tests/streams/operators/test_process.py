@@ -11,6 +11,7 @@ import pytest
 from redbroker import RedBroker, tumbling
 from redbroker.client.clock import ManualClock
 from redbroker.streams.operators.process import KeyContext
+from tests.support.apps import host_of, instance_of
 from tests.support.servers import Server
 from tests.support.streams import send_together, values
 from tests.support.waiting import until
@@ -130,15 +131,15 @@ async def test_the_stream_time_does_not_go_on_with_a_timer_by_the_clock(app: Red
 async def test_a_timer_by_the_clock_is_called_by_the_next_process(valkey: Server) -> None:
     def new_app(hours: int) -> RedBroker:
         app = RedBroker(valkey.url, application_id="test")
-        app.clock = ManualClock(hours * HOUR_MS)
+        host_of(app).declared.sender.clock = ManualClock(hours * HOUR_MS)
         app.topic("out", key=str, value=Any, partitions=1)
         app.stream("in", partitions=1).process(remember, on_timer=lambda key, ctx: ctx.forward(key)).to("out")
         return app
 
     async with new_app(hours=0) as app:
-        assert app.streams is not None
+        assert instance_of(app).streams is not None
         await app.send("in", 1, key="a", timestamp_ms=1)
-        await until(app.streams.is_settled)
+        await until(instance_of(app).streams.is_settled)
         assert await values(app, "out") == []
     async with new_app(hours=2) as app:
         await until(lambda: values(app, "out"))
@@ -164,8 +165,8 @@ async def test_many_records_with_one_timer_each_are_one_batch(app: RedBroker) ->
     app.stream("in", partitions=1).process(count, on_timer=end).to("out")
     async with app.test() as t:
         await send_together(t, "in", [("a", 1, 1)] * 100)
-        assert app.streams is not None
-        [running] = app.streams.tasks.values()
+        assert instance_of(app).streams is not None
+        [running] = instance_of(app).streams.tasks.values()
         before = running.commits.number
         await send_together(t, "in", [("a", 1, 20 * place) for place in range(1, 201)])
         assert running.commits.number - before < 10

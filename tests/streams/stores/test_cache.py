@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from redbroker import RedBroker
 from redbroker.streams.stores.cache import CacheLimit
+from tests.support.apps import instance_of
 from tests.support.streams import send_together
 
 
@@ -24,7 +25,7 @@ async def test_a_store_counts_rightly_with_a_small_cache() -> None:
     async with app.test() as t:
         for _ in range(3):
             await send_together(t, "in", [(str(number), 1, 1) for number in range(1_500)])
-        assert app.streams is not None
-        [task] = app.streams.tasks.values()
+        assert instance_of(app).streams is not None
+        [task] = instance_of(app).streams.tasks.values()
         assert len(task.store("counts").values) < 1_500
         assert await t.sent("out") == [1] * 1_500 + [2] * 1_500 + [3] * 1_500

@@ -34,6 +34,7 @@ from redbroker.settings.config import Settings
 from redbroker.streams.outputs import ahead
 from redbroker.streams.tasks import task
 from redbroker.wire.records import Record, build_batch, iter_records
+from tests.support.apps import instance_of
 from tests.support.stream_models import END, FLOWS, WITHIN_MS, Event
 from tests.support.streams import until_settled
 from tests.support.virtual_time import VirtualLoop
@@ -122,8 +123,8 @@ class Processes:
     async def crash(self) -> None:
         """Stop the first process without a last commit."""
         app, _ = self.running[0]
-        assert app.streams is not None
-        for each in app.streams.tasks.values():
+        assert instance_of(app).streams is not None
+        for each in instance_of(app).streams.tasks.values():
             each.close = nothing  # type: ignore[method-assign]
         await self.stop()
 

@@ -11,6 +11,7 @@ from redbroker import KafkaError, RedBroker, tumbling
 from redbroker.streams.operators.process import KeyContext
 from redbroker.streams.operators.sink import Sink
 from redbroker.streams.stream import Stream
+from tests.support.apps import instance_of
 from tests.support.streams import send_together
 
 KEYS = [f"k{number}" for number in range(10, 50)]
@@ -81,6 +82,6 @@ async def test_delayed_results_behind_a_store_keep_their_own_time_for_windows(
     groups = one.join(two, lambda a, b: a, within=minute, how="left").to_table().to_stream().group_by(lambda a: "all")
     (groups.windowed_by(tumbling(minute)) if to_windows else groups).count()
     async with app.test():
-        assert app.streams is not None
-        operators = [each for task in app.streams.tasks.values() for each in task._pipeline._delays]
+        assert instance_of(app).streams is not None
+        operators = [each for task in instance_of(app).streams.tasks.values() for each in task._pipeline._delays]
         assert [each.keeps_order for each in operators if isinstance(each, Sink)] == [keeps_order]

@@ -14,6 +14,7 @@ from redbroker.streams.stream_time import StreamTime, with_time
 from redbroker.streams.tasks.inputs import Inputs
 from redbroker.streams.tasks.sorted_input import SortedInput
 from redbroker.streams.topology import Source
+from tests.support.apps import instance_of
 from tests.support.waiting import until
 
 NONE: Any = None
@@ -122,9 +123,12 @@ async def test_a_task_continues_if_a_failover_has_lost_records_that_it_had_read(
     app = RedBroker(application_id="app")
     app.stream("in", partitions=1).repartition().to("out")
     async with app.test() as t:
-        assert app.streams is not None
+        assert instance_of(app).streams is not None
         [source] = [
-            each for task in app.streams.tasks.values() for each in task.inputs.by_topic.values() if each.source.awaited
+            each
+            for task in instance_of(app).streams.tasks.values()
+            for each in task.inputs.by_topic.values()
+            if each.source.awaited
         ]
         source._repeated = 5  # as after a commit with five records, which the log does not have
         await t.send("in", 1, key="k")
@@ -136,8 +140,8 @@ async def test_the_stored_epoch_is_not_that_of_a_record_which_was_sorted_last() 
     app = RedBroker(application_id="app")
     app.stream("in", partitions=1).repartition().to("out")
     async with app.test() as t:
-        assert app.streams is not None
-        [task] = [each for each in app.streams.tasks.values() if each.awaited]
+        assert instance_of(app).streams is not None
+        [task] = [each for each in instance_of(app).streams.tasks.values() if each.awaited]
         [topic] = task.awaited
         task.time.limit_ms = 100
         task.add(

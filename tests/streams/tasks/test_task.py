@@ -10,6 +10,7 @@ import pytest
 from redbroker import KafkaError, RedBroker
 from redbroker.streams import batch_size
 from redbroker.streams.tasks.task import Task
+from tests.support.apps import instance_of
 from tests.support.engines import records_in
 from tests.support.reading import reader, records
 from tests.support.servers import Server
@@ -36,7 +37,7 @@ async def test_words_are_counted_and_the_next_process_continues(valkey: Server) 
             async with reader(app.connection, "counts") as consumer:
                 counts = {record.key.decode(): int(record.value) for record in await records(consumer, run * 12)}
             assert counts == Counter(run * " ".join(WORDS).split())
-            assert await records_in(app.engine, "counts") == run * 12  # each word changes the table
+            assert await records_in(app.connection.engine, "counts") == run * 12  # each word changes the table
 
 
 async def test_commits_with_large_state_have_few_records(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -46,8 +47,8 @@ async def test_commits_with_large_state_have_few_records(monkeypatch: pytest.Mon
     async with app.test() as t:
         for _ in range(2):
             await send_together(t, "lines", [(str(number), "", 1) for number in range(400)])
-        assert app.streams is not None
-        [running] = app.streams.tasks.values()
+        assert instance_of(app).streams is not None
+        [running] = instance_of(app).streams.tasks.values()
         assert 35 < running.commits.number < 50
         assert repr(running).startswith(f"<Task lines:0 of words: idle, commit {running.commits.number}, 0 waiting")
         new = Task(t.engine, "words", running.subtopology, 0, t.clock)
@@ -72,9 +73,9 @@ async def test_a_failure_leaves_the_group_although_the_app_stops(valkey: Server)
             app.stream("lines", partitions=1).map(lambda line: 1 / 0)
             async with app:
                 await app.send("lines", "a")
-                assert app.streams is not None
+                assert instance_of(app).streams is not None
                 with pytest.raises(KafkaError, match="ZeroDivisionError"):
-                    while not await app.streams.is_settled():  # noqa: ASYNC110
+                    while not await instance_of(app).streams.is_settled():  # noqa: ASYNC110
                         await asyncio.sleep(0)
                 for _ in range(moment):
                     await asyncio.sleep(0)

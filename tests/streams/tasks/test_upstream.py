@@ -20,6 +20,7 @@ from redbroker.settings.config import Settings
 from redbroker.streams.outputs.ahead import AHEAD_RECORDS
 from redbroker.streams.tasks.upstream import STUCK_S, Progress, Upstream
 from redbroker.wire.records import Record, build_batch
+from tests.support.apps import instance_of
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
@@ -148,8 +149,10 @@ async def test_a_table_goes_on_when_the_slowest_task_does() -> None:
 
         await app.send("prices", 0, key="shoe", timestamp_ms=0)
         await order(1, partition=0)
-        assert app.streams is not None
-        await app.streams._upstream.refresh(list(app.streams.tasks.values()))  # as it does every second
+        assert instance_of(app).streams is not None
+        await instance_of(app).streams._upstream.refresh(
+            list(instance_of(app).streams.tasks.values())
+        )  # as it does every second
         await app.send("prices", 5, key="shoe", timestamp_ms=5 * HOUR_MS)
         await order(7, partition=1)
         await order(*[2] * 250, *[3] * 500, 4, partition=0)
@@ -169,8 +172,8 @@ async def test_a_task_gets_far_ahead_while_others_are_read(monkeypatch: pytest.M
     for name in "one", "two":
         lines.group_by(lambda line: line, name=name).count(store=name)
     async with app.test() as t:
-        assert app.streams is not None
-        sender, reader = [app.streams.tasks[name, 0] for name in ("lines", "app-one")]
+        assert instance_of(app).streams is not None
+        sender, reader = [instance_of(app).streams.tasks[name, 0] for name in ("lines", "app-one")]
         bounds = t.engine.log.bounds
 
         async def sends(*wanted: Any) -> Any:

@@ -30,6 +30,7 @@ from redbroker.engine.shares.reader import Delivery, ShareReader, ShareRules
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits, SharePartition, ShareState
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
+from tests.support.apps import instance_of
 from tests.system.faults.history import History, payload, value_of
 from tests.system.faults.place import ATTEMPTS, DELIVERY_S, JOBS, LETTERS, LOCK_S, QUIET, RETRY_S, TICKS, Place
 from tests.system.faults.stream_clients import read
@@ -324,13 +325,13 @@ async def sdk_members(place: Place) -> None:
         engine = app.connection.engine
         topic = await engine.topics.ensure(JOBS)
         for _ in range(int(FINISH_S / RETRY_S)):
-            if place.replaced or app.failure is not None or await finished(engine, topic):
+            if place.replaced or instance_of(app).failure is not None or await finished(engine, topic):
                 break
             await asyncio.sleep(RETRY_S)
     finally:
         await app.__aexit__(None, None, None)
-    if app.failure is not None:
-        raise app.failure
+    if instance_of(app).failure is not None:
+        raise instance_of(app).failure
 
 
 # --- members with Kafka's protocol ---------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ import time
 
 from redbroker import Context, RedBroker, Retry
 from redbroker.base.errors import KafkaError
+from tests.support.apps import instance_of
 from tests.system.faults.history import value_of
 from tests.system.faults.place import BURIED, HANDLER_ATTEMPTS, KEYS, RETRY_S, TASKS, Place
 from tests.system.faults.sdk_clients import sdk_writes
@@ -64,10 +65,10 @@ async def sdk_handlers(place: Place) -> None:
     try:
         await place.stopped()
         while time.monotonic() < last + IDLE_S:
-            if place.replaced or app.failure is not None:
+            if place.replaced or instance_of(app).failure is not None:
                 break
             await asyncio.sleep(RETRY_S)
     finally:
         await app.__aexit__(None, None, None)
-    if app.failure is not None:
-        raise app.failure
+    if instance_of(app).failure is not None:
+        raise instance_of(app).failure

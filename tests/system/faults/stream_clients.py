@@ -28,6 +28,7 @@ from redbroker.engine import Engine
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.streams.windows import tumbling
 from redbroker.wire.records import Record, iter_records, read_header
+from tests.support.apps import instance_of
 from tests.support.stream_models import END, Event, add_flows, expected_results
 from tests.support.streams import until_settled
 from tests.system.faults.history import History
@@ -75,14 +76,15 @@ async def streams(place: Place) -> None:
             await asyncio.sleep(RETRY_S)
             continue
         try:
-            while not place.stop.is_set() and app.failure is None:
-                if any(task.commits.number for task in app.streams.tasks.values() if app.streams):  # type: ignore[union-attr]
+            while not place.stop.is_set() and instance_of(app).failure is None:
+                streams = instance_of(app).streams
+                if streams and any(task.commits.number for task in streams.tasks.values()):
                     place.history.add("ready", "ok")
                 await asyncio.sleep(1)
         finally:
             await app.__aexit__(None, None, None)
-        if app.failure is not None:
-            raise app.failure
+        if instance_of(app).failure is not None:
+            raise instance_of(app).failure
         return
 
 

@@ -32,6 +32,12 @@ async def until(is_true: Callable[[], Awaitable[bool]]) -> None:
             await asyncio.sleep(0.01)
 
 
+async def settled(app: Any) -> None:
+    """Wait until the only queue, or the streams, have nothing to do. Up to 0.7.0, the app itself had its runners."""
+    [runner] = (app._host.instance if hasattr(app, "_host") else app).runners
+    await until(runner.is_settled)
+
+
 async def run(module: str, *words: str) -> None:
     """Run a program, and wait until it ends."""
     await asyncio.to_thread(subprocess.run, [sys.executable, "-m", module, *words], check=False, capture_output=True)
@@ -174,7 +180,7 @@ async def finish_calls(storage: str) -> list[Any] | None:
         waiting, delayed = [(await later.options(unique=each).send(IN_2100)).id for each in ("waiting", "delayed")]
     async with app:
         status: Any = await app.job(delayed).status()
-        await until(app.working[0].is_settled)
+        await settled(app)
         result = await app.job(waiting).result(WAIT_S)
         return [str(result), status.state, status.queue, status.function, await app.job(delayed).cancel()]
 
@@ -241,7 +247,7 @@ async def process(storage: str, first_s: int) -> dict[str, Any]:
                 await send("refunds", card, second + 20)
     app = shop(storage)
     async with app:
-        await until(app.streams.is_settled)  # type: ignore[union-attr]
+        await settled(app)
         plain, windows = ("counts", "latest", "visits", "cards", "owners", "rates", "cities"), ("minutes", "near")
         state = {name: {key: value async for key, value in app.query(name).items()} for name in plain}
         return state | {
@@ -274,7 +280,7 @@ async def finish_outputs(storage: str) -> None:
     async with Admin(storage) as admin:
         await admin.alter_configs("copies", {"mirror.source": None})
     async with copying(storage) as app:
-        await until(app.streams.is_settled)  # type: ignore[union-attr]
+        await settled(app)
 
 
 # --- both halves ----------------------------------------------------------------------------------------------------

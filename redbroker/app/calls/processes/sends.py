@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from redbroker.app.sending.handler_call import CURRENT, HandlerCall
 
 if TYPE_CHECKING:
-    from redbroker.app.sending.app_loop import AppLoop, LoopedApp
+    from redbroker.app.sending.app_loop import AppLoop
 
 __all__ = ["child_sends"]
 
@@ -27,11 +27,11 @@ class ChildCall(HandlerCall):
         super().__init__()
         self._calls: AppLoop | None = None
 
-    def add(self, app: LoopedApp, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
-        self._calls = app.calls
-        if app.calls.loop is None:
-            app.calls.run(lambda: asyncio.sleep(0))
-        return super().add(app, send)
+    def add(self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+        self._calls = calls
+        if calls.loop is None:
+            calls.run(lambda: asyncio.sleep(0))
+        return super().add(calls, send)
 
     def wait(self) -> None:
         """`finish` without async."""

@@ -10,17 +10,14 @@ Only an app with such a port imports them.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
+from redbroker.app.hosting.host import Host
 from redbroker.settings.config import SettingsError, host_and_port
-
-if TYPE_CHECKING:
-    from redbroker.app.hosting.probes.state import ProbedApp
 
 __all__ = ["with_probes"]
 
 
-async def with_probes(app: ProbedApp, http: str | None, run: Callable[[], Awaitable[None]]) -> None:
+async def with_probes(app: Host, http: str | None, run: Callable[[], Awaitable[None]]) -> None:
     """Run the app. The port is open from before its start until after its stop."""
     address = app.connection.settings.app_http if http is None else http
     if address is None or address == "":

@@ -17,9 +17,10 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from redbroker.app.calls.threads import Threads
+from redbroker.app.hosting.host import Host
 from redbroker.app.hosting.metrics import AppMetrics
 from redbroker.app.hosting.probes.server import Response
-from redbroker.app.hosting.probes.state import ProbedApp, Watch
+from redbroker.app.hosting.probes.state import Watch
 from redbroker.base.background import shielded
 
 __all__ = ["Routes"]
@@ -32,7 +33,7 @@ SHARED_S = 0.5
 class Routes(Collector):
     """Responds to requests, in the event loop of the server."""
 
-    def __init__(self, app: ProbedApp, watch: Watch) -> None:
+    def __init__(self, app: Host, watch: Watch) -> None:
         self._metrics, self._watch = AppMetrics(app), watch
         self._scrape: asyncio.Task[bytes] | None = None
 

@@ -7,32 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
-from redbroker.app.hosting.metrics import MeasuredApp
+from redbroker.app.hosting.host import Host
 
-if TYPE_CHECKING:
-    from redbroker.app.config import AppConfig
-    from redbroker.client.connection import Connection
-
-__all__ = ["ProbedApp", "State", "Watch"]
+__all__ = ["State", "Watch"]
 
 LOOK_S = 1.0
 STARTING_LOOK_S = 0.05
 LATE_S = 3.0
 """After this time without a response, the event loop is blocked, or Redis is unreachable."""
-
-
-class ProbedApp(MeasuredApp, Protocol):
-    """The part of `RedBroker` that the probes use."""
-
-    config: AppConfig
-    connection: Connection
-
-    @property
-    def is_running(self) -> bool: ...
-    @property
-    def loop(self) -> asyncio.AbstractEventLoop | None: ...
 
 
 class State(NamedTuple):
@@ -45,14 +29,14 @@ class State(NamedTuple):
 class Watch:
     """Watches an app within `with`, in its event loop. `health`: the last result of `app.health()`."""
 
-    def __init__(self, app: ProbedApp) -> None:
+    def __init__(self, app: Host) -> None:
         self._app = app
         session_ms = app.config.session_timeout_ms or app.connection.settings.group_consumer_session_timeout_ms
         self._session_s = session_ms / 1000  # then the groups have removed this process
         self._looked_s = self._replied_s = time.monotonic()
         self._has_started = False
         self._pings: asyncio.Future[list[Any]] | None = None
-        self.health: dict[str, Any] = app.health()
+        self.health: dict[str, Any] = app.instance.health()
 
     def __enter__(self) -> None:
         self._look()
@@ -64,7 +48,7 @@ class Watch:
     def state(self) -> State:
         """The state now."""
         blocked_s = time.monotonic() - self._looked_s
-        if self._has_started and not self._app.is_running:
+        if self._has_started and not self._app.instance.is_running:
             return State("stopping")
         if blocked_s > LATE_S:
             return State("blocked", is_alive=blocked_s < self._session_s)
@@ -76,12 +60,12 @@ class Watch:
 
     def _look(self) -> None:
         loop, now_s = asyncio.get_running_loop(), time.monotonic()
-        is_running = self._app.is_running and self._app.loop is loop  # not in the thread of an earlier `blocking` call
+        is_running = self._app.instance.is_running and self._app.calls.loop is loop  # not in a thread for `blocking`
         self._timer = loop.call_later(LOOK_S if is_running else STARTING_LOOK_S, self._look)
         if not self._has_started or now_s - self._looked_s > LATE_S:  # Redis was not asked
             self._replied_s = now_s
         if is_running:
-            self.health, self._has_started = self._app.health(), True
+            self.health, self._has_started = self._app.instance.health(), True
             self._ping()
         self._looked_s = now_s
 

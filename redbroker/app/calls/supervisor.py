@@ -1,0 +1,49 @@
+"""Starts tasks, and notes the first one that fails. An instance has one for its runners, and each runner its own."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+from redbroker.base.background import stop
+
+__all__ = ["Supervisor"]
+
+
+class Supervisor:
+    """A failure only sets `ended`. The other tasks continue, so that their owner can stop them in its order."""
+
+    def __init__(self) -> None:
+        self.failure: BaseException | None = None
+        """The first one."""
+        self.ended = asyncio.Event()
+        self._tasks: dict[asyncio.Task[None], None] = {}  # in the order of their start
+
+    def start(self, work: Coroutine[Any, Any, None], *, stops: bool = True) -> asyncio.Task[None]:
+        """Run `work` in a new task. With `stops=False`, the caller stops it, and `stop` does not."""
+        task = asyncio.create_task(work)
+        task.add_done_callback(self._task_ended)
+        if stops:
+            self._tasks[task] = None
+        return task
+
+    def fail(self, error: BaseException) -> None:
+        """Note a failure that no task has raised."""
+        if self.failure is None:
+            self.failure = error
+        self.ended.set()
+
+    def check(self) -> None:
+        """Raise the first failure, if there is one."""
+        if self.failure is not None:
+            raise self.failure
+
+    async def stop(self) -> None:
+        """Cancel the tasks, and wait for their end."""
+        await stop(*self._tasks)
+
+    def _task_ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.pop(task, None)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.fail(error)

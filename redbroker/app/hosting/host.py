@@ -1,0 +1,86 @@
+"""Starts and replaces the instances of an app, in the event loop of the program or for other threads."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Collection
+from typing import TYPE_CHECKING, Any
+
+from redbroker.app.declarations.declarations import Declarations
+from redbroker.app.hosting.instance import Instance
+from redbroker.app.sending.app_loop import AppLoop
+from redbroker.app.streams.distant_stores import DistantStores
+from redbroker.base.background import running_loop
+from redbroker.client.connection import Connection
+from redbroker.streams.query import StoreReads, Stores
+
+if TYPE_CHECKING:
+    from redbroker.app.config import AppConfig
+
+__all__ = ["Host"]
+
+
+class Host:
+    """Has the declarations of `app`, and at most one instance that runs. `is_shared`: as for `Instance`."""
+
+    def __init__(self, app: Any, config: AppConfig, connection: Connection, is_shared: bool) -> None:
+        self.config, self._connection, self._shared = config, connection, connection if is_shared else None
+        self.calls = AppLoop(self, config.max_block_ms / 1000 if "max_block_ms" in config.model_fields_set else None)
+        self.declared = Declarations(app, config, self.calls)
+        self.instance = self.new_instance()
+        """The one that has started last. Before the first start, one that never runs."""
+        self.under_test = False
+        self._stores: Stores | None = None
+
+    @property
+    def connection(self) -> Connection:
+        """That of the instance that starts, runs or stops. Otherwise that of the next one."""
+        return self._connection if self.calls.home is None else self.instance.connection
+
+    @connection.setter
+    def connection(self, connection: Connection) -> None:
+        self._connection = connection
+
+    def new_instance(self, queues: Collection[str] | None = None) -> Instance:
+        """An instance with the app's connection, for the jobs of `queues`."""
+        return Instance(self.declared, self._connection, is_shared=self._connection is self._shared, only_queues=queues)
+
+    async def start(self, instance: Instance, *, only_sends: bool = False, for_thread: bool = False) -> None:
+        """Start an instance in this event loop. Raises RuntimeError if another one runs, unless for other threads."""
+        await self.calls.claim(for_thread=for_thread)
+        self.instance = instance
+        await instance.start(only_sends=only_sends, for_thread=for_thread)
+
+    @contextlib.asynccontextmanager
+    async def only_sending(self, *, for_thread: bool = False) -> AsyncIterator[None]:
+        """Run an instance without runners. `for_thread`: for `AppLoop`, whose threads try again if Redis is away."""
+        if for_thread and self.under_test:
+            raise RuntimeError(
+                "A child process cannot send within `app.test()`, which stores all in the memory of its process. Fix:"
+                " test it with a real server, as the pytest fixture `redbroker_storage` starts one."
+            )
+        if for_thread and self._shared is not None:  # it belongs to the event loop of the caller
+            instance = Instance(self.declared, Connection(self._shared.settings))
+        else:
+            instance = self.new_instance()
+        await self.start(instance, only_sends=True, for_thread=for_thread)
+        try:
+            yield
+        finally:
+            await self.instance.stop()
+
+    def forget_parent(self) -> object:
+        """In a child process after a fork: the instance does not run here. Returns what must not be deleted."""
+        before = self.instance, self._connection
+        self._connection, self._shared = Connection(self._connection.settings), None
+        self.instance, self.declared.sender.instance = self.new_instance(), None
+        return before
+
+    def stores(self) -> StoreReads:
+        """The stores of the streams, for a query of the current event loop."""
+        engine = self.connection.engine
+        if self._stores is None or self._stores.engine is not engine:
+            self._stores = Stores(engine, self.declared.application_id, self.declared.topology)
+        if self.calls.loop in (None, running_loop()):
+            return self._stores
+        return DistantStores(self._stores, self.calls)

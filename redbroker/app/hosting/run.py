@@ -1,0 +1,47 @@
+"""`app.run()`: runs an instance in an event loop of its own, until a signal or a failure."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+import threading
+from collections.abc import Collection
+
+from redbroker.app.hosting.host import Host
+from redbroker.app.hosting.probes import with_probes
+from redbroker.base.stop_signals import stop_signals
+
+__all__ = ["run"]
+
+
+def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
+    """See `RedBroker.run`."""
+    instance = host.new_instance(queues)
+
+    async def until_ended() -> None:
+        await host.start(instance)
+        if threading.current_thread() is threading.main_thread():
+            gc.collect()
+            gc.freeze()  # what the program has imported lives until the end: to look at it would take 50 ms each time
+        with stop_signals(instance.supervisor.ended.set):
+            try:
+                await instance.supervisor.ended.wait()
+            finally:
+                await host.instance.stop()
+        instance.supervisor.check()
+
+    async def main() -> None:
+        async with instance.forked():  # before the port has its thread
+            await with_probes(host, http, until_ended)
+
+    try:
+        asyncio.run(running := main())
+    except RuntimeError:
+        if inspect.getcoroutinestate(running) != inspect.CORO_CREATED:
+            raise
+        running.close()
+        raise RuntimeError(
+            "An event loop runs in this thread already, as in Jupyter. Fix: `async with app:`, or run the app in"
+            " another thread with threading.Thread(target=app.run).start()."
+        ) from None

@@ -1,0 +1,146 @@
+"""Sends the records of an app. Topics, queues, jobs and contexts keep this object, while its instances come and go."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, Protocol
+
+from redbroker.app.sending.app_loop import NOT_RUNNING, AppLoop
+from redbroker.app.sending.handler_call import CURRENT
+from redbroker.app.topics.app_schemas import AppSchemas
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.client.clock import Clock
+from redbroker.client.errors import DeliveryError
+
+if TYPE_CHECKING:
+    from redbroker.app.config import AppConfig
+    from redbroker.app.sending.outbox import Results
+    from redbroker.app.topics.creation import AppTopics
+    from redbroker.app.topics.declared import DeclaredTopic
+    from redbroker.client.connection import Connection
+    from redbroker.client.producer.producer import Producer
+    from redbroker.client.producer.transactions import EncodedRecord
+    from redbroker.client.types import ConsumerRecord, Sent
+    from redbroker.engine import Engine
+    from redbroker.engine.metadata.topic import Topic
+
+__all__ = ["Running", "Sender"]
+
+
+class Running(Protocol):
+    """What the sender and the runners use of an `Instance` that has connected."""
+
+    connection: Connection
+    producer: Producer
+    topics: AppTopics
+    failures: list[tuple[ConsumerRecord, Exception]] | None
+
+    @property
+    def is_running(self) -> bool: ...
+    @property
+    def under_test(self) -> bool: ...
+
+
+class JobQueue(Protocol):
+    """The part of `Queue` that a sent job uses."""
+
+    def result_type(self, function: str) -> Any: ...
+
+
+class Sender:
+    """Its methods run in the event loop of the app; `calls` leads there.
+
+    app        the `RedBroker`, which topics and contexts show to users
+    to_bytes   encodes key and value as the app declares them for a topic
+    """
+
+    def __init__(
+        self, app: Any, config: AppConfig, calls: AppLoop, topics: Mapping[str, DeclaredTopic],
+        queues: Mapping[str, JobQueue], to_bytes: Callable[[str, Any, Any], tuple[bytes | None, bytes | None]],
+    ) -> None:  # fmt: skip
+        self.app, self.config, self.calls = app, config, calls
+        self.topics, self.queues, self.to_bytes = topics, queues, to_bytes
+        self.schemas = AppSchemas(config.max_block_ms / 1000)
+        self.clock = Clock()
+        self.instance: Running | None = None
+        """None while the app cannot send."""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the app has started, and has not begun to stop."""
+        return self.instance is not None and self.instance.is_running
+
+    @property
+    def engine(self) -> Engine:
+        """The engine of the running app. It is another one after a restart."""
+        if self.instance is None:
+            raise RuntimeError(NOT_RUNNING)
+        return self.instance.connection.engine
+
+    @property
+    def results(self) -> Results | None:
+        """The results of the `exactly_once` handler that runs, if the app can store records in its transaction."""
+        call = CURRENT.get()
+        if call is None or call.results is None or self.instance is None:
+            return None
+        of_handler, engine = call.results.engine, self.engine
+        same = of_handler is engine or (not self.instance.under_test and of_handler.cluster_id == engine.cluster_id)
+        return call.results if same else None
+
+    async def send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
+        """Send for a handler: it waits for a schema registry without a time limit."""
+        if topic in self.schemas:
+            await self.schemas.register(topic, patient=True)
+        key_bytes, value_bytes = self.to_bytes(topic, key, value)
+        return await self.store(topic, value_bytes, key_bytes, headers)
+
+    async def store(
+        self, topic: str, value: bytes | None, key: bytes | None, headers: Any, partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> Sent:  # fmt: skip
+        """Send a record, or add it to the transaction of the handler that runs."""
+        if (results := self.results) is not None:
+            return await results.add(await self.encode_bytes(topic, value, key, headers, partition, timestamp_ms))
+        producer = await self._producer_for(topic)
+        stamp = self.clock.timestamp_ms() if timestamp_ms is None else timestamp_ms
+        fields = {"key": key, "headers": headers, "partition": partition, "timestamp_ms": stamp}
+        try:
+            return await producer.send(topic, value, **fields)
+        except DeliveryError as error:
+            if error.code is not ErrorCode.UNKNOWN_TOPIC_OR_PARTITION or self.engine.topics.get(topic) is not None:
+                raise
+        producer = await self._producer_for(topic)  # the topic was deleted, which the app has learned only now
+        return await producer.send(topic, value, **fields)
+
+    async def encode(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> EncodedRecord:
+        """Encode a record as `send` does, to store it later. Raises `DeliveryError` if the topic rejects it."""
+        if topic in self.schemas:
+            await self.schemas.register(topic, patient=True)
+        key_bytes, value_bytes = self.to_bytes(topic, key, value)
+        return await self.encode_bytes(topic, value_bytes, key_bytes, headers)
+
+    async def encode_bytes(
+        self, topic: str, value: bytes | None, key: bytes | None = None, headers: Any = (),
+        partition: int | None = None, timestamp_ms: int | None = None,
+    ) -> EncodedRecord:  # fmt: skip
+        """The same with bytes."""
+        producer = await self._producer_for(topic)
+        stamp = self.clock.timestamp_ms() if timestamp_ms is None else timestamp_ms
+        return await producer.sessions.check(topic, value, key, headers, partition, stamp)
+
+    async def existing_topic(self, name: str) -> Topic:
+        """A topic of this app. If it was deleted, or Redis has lost its data, it is created as declared."""
+        await self._producer_for(name)
+        topic = self.engine.topics.get(name)
+        if topic is None:
+            message = f"The topic {name} was deleted. Fix: restart the app, which creates it."
+            raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, message)
+        return topic
+
+    async def _producer_for(self, topic: str) -> Producer:
+        """The app's producer. If the topic was deleted, it is created as declared."""
+        if (instance := self.instance) is None:
+            raise RuntimeError(NOT_RUNNING)
+        if instance.connection.engine.topics.get(topic) is None:
+            await instance.topics.create_again(topic)
+        return instance.producer
