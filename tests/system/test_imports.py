@@ -1,4 +1,4 @@
-"""No module is imported while a timeout runs.
+"""An import changes nothing outside RedBroker, and none happens while a timeout runs.
 
 An import blocks the event loop. With a slow disk, the timeout would end, and its error would blame a healthy server.
 """
@@ -154,3 +154,44 @@ def test_voters() -> None:
     with a_quorum() as quorum, WorkerProcess(quorum.url) as worker:
         worker.wait_ready()
         run("cluster status", storage_url=quorum.url)
+
+
+GLOBAL_STATE = """
+import gc, importlib, logging, mimetypes, os, pkgutil, signal, sys, threading, warnings
+
+def state():
+    found = {"environment": dict(os.environ), "warnings": warnings.filters[:], "finders": sys.meta_path[:]}
+    found |= {"gc": (gc.isenabled(), gc.get_threshold(), gc.get_freeze_count()), "threads": threading.active_count()}
+    found |= {"types": dict(mimetypes.types_map), "signals": list(map(signal.getsignal, signal.Signals))}
+    for name, logger in {"root": logging.root, **logging.root.manager.loggerDict}.items():
+        if isinstance(logger, logging.Logger) and (logger.level or logger.handlers or logger.filters):
+            found[f"logger {name}"] = logger.level, logger.handlers[:], logger.filters[:]
+    for name in libraries:
+        for key, value in list(vars(sys.modules[name]).items()):
+            if callable(value):
+                found[f"{name}.{key}"] = id(value)
+            if type(value) is type:
+                found |= {f"{name}.{key}.{inner}": id(each) for inner, each in vars(value).items() if callable(each)}
+    return found
+
+def ours():
+    import redbroker
+    names = [each.name for each in pkgutil.walk_packages(redbroker.__path__, "redbroker.")]
+    return [importlib.import_module(name) for name in names]
+
+if len(sys.argv) == 1:
+    ours()
+    print(*(name for name, each in sys.modules.items() if "redbroker" not in name and getattr(each, "__spec__", None)))
+else:
+    libraries = [name for name in sys.argv[1:] if importlib.import_module(name)]
+    before, _, after = state(), ours(), state()
+    names = {*before, *(name for name in after if name.startswith("logger "))}  # libraries add names at their first use
+    print(*sorted(name for name in names if before.get(name) != after.get(name)), end="")
+"""
+
+
+def test_importing_all_modules_changes_nothing_global() -> None:
+    """The libraries are imported first: what they do is up to them."""
+    libraries = python("-c", GLOBAL_STATE).split()
+    assert "uvicorn" in libraries
+    assert python("-c", GLOBAL_STATE, *libraries) == ""
