@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib.util
 import re
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
@@ -235,6 +236,15 @@ def test_the_rule_finds_each_way_to_install_from_an_index() -> None:
 )
 def test_messages_take_the_command_that_installs_from_one_place(path: Path) -> None:
     assert not re.search(r"\bpip[\d.x]*\b", path.read_text()), "use errors.install_fix"
+
+
+def test_no_folder_has_too_many_files() -> None:
+    """The exceptions have one file for each API, script and command."""
+    files = [path for path in tracked_texts() if path.relative_to(ROOT).parts[0] in ("redbroker", "bench")]
+    crowded = {ids(folder) for folder, count in Counter(path.parent for path in files).items() if count > 35}
+    assert crowded <= {"redbroker/broker/api", "redbroker/engine/lua", "redbroker/cli"}
+    top = {path.stem for path in (ROOT / "redbroker").glob("*.py")}
+    assert top == {"__init__", "__main__", "blocking", "pytest_plugin"}
 
 
 def test_comments_contain_no_open_tasks() -> None:
