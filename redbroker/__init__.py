@@ -102,12 +102,14 @@ HOMES = {
 }
 """The module of each public name."""
 
-keep_import_paths(__name__)
+keep_import_paths(__path__)
 
 
 def __getattr__(name: str) -> Any:
     if name == "__all__":  # for `from redbroker import *`
         return sorted(HOMES)
+    if name in ("config", "errors", "types"):  # 0.7.0 imported these modules with each public name
+        return importlib.import_module(f"redbroker.{name}")
     home = HOMES.get(name)
     if home is None:
         raise AttributeError(f"module 'redbroker' has no attribute {name!r}")

@@ -28,4 +28,4 @@ async def find_topic(cluster: Cluster, name: str) -> Topic:
 
 def quoted(name: str) -> str:
     """Return a name as errors show it. One with spaces has quotes, because a link could contain a whole sentence."""
-    return f'"{name}"' if " " in name else name
+    return f'"{name}"' if " " in f"{name}" else name

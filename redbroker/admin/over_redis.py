@@ -55,7 +55,8 @@ class OverRedis(Cluster):
         await self.engine.topics.reload()
 
     async def find_topic(self, name: str) -> Topic | None:
-        return await self.engine.topics.find(name)
+        is_text = isinstance(name, str) and name.isascii()  # Redis would also find bytes, and the cache would keep them
+        return await self.engine.topics.find(name) if is_text else None
 
     def default_config(self, name: str) -> str:
         return self.engine.topics.default(name)

@@ -127,7 +127,10 @@ async def exact_offsets(cluster: Cluster, places: Mapping[TopicPartition, Place]
         for at, bound in zip(wanted, await cluster.bounds(topic, [at.partition for at in wanted]), strict=True):
             start, end, place = raised(bound).log_start_offset, raised(bound).high_watermark, places[at]
             found[at] = offset = start if place == "start" else end if place == "end" else place
-            if not (isinstance(offset, int) and start <= offset <= end):
+            if not isinstance(offset, int):
+                wrong = f'{place!r} is no place in {at}. Fix: pass an offset, "start" or "end".'
+                raise PlaceError(ErrorCode.OFFSET_OUT_OF_RANGE, wrong)
+            if not start <= offset <= end:
                 raise PlaceError(ErrorCode.OFFSET_OUT_OF_RANGE, f"{at} has offsets {start} to {end}, not {place}.")
     return found
 

@@ -112,8 +112,6 @@ async def create_topic(
     if_not_exists: bool = False, dry_run: bool = False,
 ) -> Topic | None:  # fmt: skip
     """Create a topic. Times and sizes in `configs` can have units. With `if_not_exists`, None if it exists."""
-    if if_not_exists and name in cluster.topics():  # this needs no right to create it
-        return None
     try:
         return await cluster.create_topic(name, partitions, without_units(configs), validate_only=dry_run)
     except KafkaError as error:

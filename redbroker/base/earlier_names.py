@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableSequence
 from importlib import import_module
+from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, cast
+
+if TYPE_CHECKING:
+    from importlib.abc import Loader, PathEntryFinder
 
 __all__ = ["FINDINGS", "MOVED", "SETTINGS", "keep_import_paths", "logger_name"]
 
@@ -20,6 +24,7 @@ MOVED: Mapping[str, str] = {
     "admin.remote.topics": "operations.port.topics",
     "app.app": "client.app.app",
     "app.calls.context": "client.app.context",
+    "app.calls.hooks": "client.app.hooks",
     "app.calls.log_fields": "client.app.log_fields",
     "app.calls.processes.child": "client.app.processes.child",
     "app.calls.processes.child_loop": "client.app.processes.child_loop",
@@ -31,6 +36,7 @@ MOVED: Mapping[str, str] = {
     "app.handlers.processor": "client.app.processor",
     "app.handlers.runner": "client.app.runner",
     "app.hosting.probes.server": "client.app.probes.server",
+    "app.jobs.blocking_queue": "client.app.queues.blocking_queue",
     "app.jobs.dead_jobs": "client.app.queues.dead_jobs",
     "app.jobs.finished_jobs": "client.app.queues.finished_jobs",
     "app.jobs.function": "client.app.queues.function",
@@ -45,10 +51,12 @@ MOVED: Mapping[str, str] = {
     "app.jobs.sent_job": "client.app.queues.sent_job",
     "app.jobs.waiting_jobs": "client.app.queues.waiting_jobs",
     "app.retries": "client.app.retries",
+    "app.sending.blocking_sends": "client.app.blocking_sends",
     "app.sending.copies": "client.app.copies",
     "app.streams.failures": "client.app.stream_failures",
     "app.streams.runner": "client.app.streams",
     "app.testing.app_test": "client.app.testing",
+    "app.testing.blocking_test": "client.app.blocking_test",
     "app.topics.creation": "client.app.topics",
     "app.topics.own_topics": "client.app.own_topics",
     "app.values.topic_schema": "client.app.topic_schema",
@@ -82,20 +90,22 @@ GONE = (
 """Other modules and packages from which programs could import the public names."""
 
 
-class EarlierModule(ModuleType):
-    """Has the names of the module `present`, which is imported when one of them is first used."""
+class EarlierPaths:
+    """Finds and loads the modules that have moved. Python asks it only for those in the packages that have it."""
 
-    def __init__(self, name: str, present: str) -> None:
-        super().__init__(name)
-        self.__present = present
+    def find_spec(self, name: str, target: object = None) -> ModuleSpec | None:
+        earlier = name.removeprefix("redbroker.")
+        return ModuleSpec(name, cast("Loader", self)) if earlier in GONE or earlier in MOVED.values() else None
 
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("__") and name != "__all__":  # tools ask all modules for these
-            raise AttributeError(name)
-        present = import_module(self.__present)
-        if name == "__all__" and not hasattr(present, name):
-            return [each for each in vars(present) if not each.startswith("_")]
-        return getattr(present, name)
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Python's default."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        present = {f"redbroker.{earlier}": f"redbroker.{now}" for now, earlier in MOVED.items()}
+        if module.__name__ in present:
+            sys.modules[module.__name__] = import_module(present[module.__name__])
+        else:
+            vars(module).update(__path__=[__file__], __getattr__=import_module("redbroker").__getattr__)
 
 
 def logger_name(module: str) -> str:
@@ -103,13 +113,7 @@ def logger_name(module: str) -> str:
     return f"redbroker.{MOVED[module.removeprefix('redbroker.')]}"
 
 
-def keep_import_paths(package: str) -> None:
-    """Let programs import the modules that have left `redbroker`, or one of the packages directly in it."""
-    present = dict.fromkeys(GONE, "redbroker") | {earlier: f"redbroker.{now}" for now, earlier in MOVED.items()}
-    for earlier in sorted(present):
-        name, (first, inside, _) = f"redbroker.{earlier}", earlier.partition(".")
-        if package == (f"redbroker.{first}" if inside else "redbroker"):
-            parent, _, last = name.rpartition(".")
-            sys.modules[name] = EarlierModule(name, present[earlier])
-            if parent in sys.modules:
-                setattr(sys.modules[parent], last, sys.modules[name])
+def keep_import_paths(path: MutableSequence[str]) -> None:
+    """Let programs import the modules that have left the package with this `__path__`. This file is its last entry."""
+    sys.path_importer_cache[__file__] = cast("PathEntryFinder", EarlierPaths())
+    path.append(__file__)

@@ -62,6 +62,8 @@ def create(
 
     async def work(cluster: Cluster) -> None:
         for name in topics:
+            if if_not_exists and name in cluster.topics():  # this needs no right to create it
+                continue
             topic = await admin.create_topic(
                 cluster, name, partitions, configs, if_not_exists=if_not_exists, dry_run=dry_run
             )

@@ -8,6 +8,6 @@ from importlib import import_module
 
 from redbroker.base.earlier_names import keep_import_paths
 
-keep_import_paths(__name__)
+keep_import_paths(__path__)
 for name in ("consumer", "producer"):  # these were modules with public names
     vars(import_module(f"{__name__}.{name}"))["__getattr__"] = import_module("redbroker").__getattr__

@@ -246,6 +246,7 @@ class Admin:
     ) -> dict[TopicPartition, int]:
         """Set committed offsets of a group or a queue, and return them. Raises NON_EMPTY_GROUP if it has members.
 
+        Each place is an offset in the log, "start" or "end". For a time, ask `Consumer.offsets_for_times`.
         A stream application needs `force`, and ignores these offsets: its own are stored with its state.
         """
         async with self._asking() as cluster:
@@ -254,10 +255,13 @@ class Admin:
     async def delete_group(self, name: str, *, force: bool = False) -> None:
         """Delete a group and its committed offsets. Raises NON_EMPTY_GROUP or GROUP_ID_NOT_FOUND.
 
-        A stream application needs `force`, and keeps its state.
+        A stream application needs `force`, and keeps its state. A queue then runs all jobs again that are in its topic.
         """
         async with self._asking() as cluster:
+            is_queue = name in cluster.topics() and name in [each.name for each in await cluster.groups(("share",))]
             await groups.delete_groups(cluster, [name], force=force)
+        if is_queue:
+            log.warning("The workers of %s run all jobs again that are still in the topic.", name)
 
     # --- cluster -----------------------------------------------------------------------------------------------
 

@@ -10,4 +10,4 @@
 
 from redbroker.base.earlier_names import keep_import_paths
 
-keep_import_paths(__name__)
+keep_import_paths(__path__)

@@ -211,6 +211,10 @@ def test_the_sdk_names_the_argument_that_makes_a_refused_change(site: Site, capl
             assert before != (before := site.run(state))
         admin.delete_topic("lines")
         assert "The stream application words reads lines." in caplog.text
+        admin.delete_group("mails")
+        assert "The workers of mails run all jobs again" in caplog.text
+        with pytest.raises(KafkaError, match='pass an offset, "start" or "end"'):
+            admin.seek("billing", {ORDERS: "@2h"})
 
 
 def test_a_time_in_the_future_means_the_end_except_for_trim(site: Site) -> None:

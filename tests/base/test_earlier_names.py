@@ -75,6 +75,16 @@ def test_the_import_paths_of_0_7_0_work_as_the_first_import_of_a_program(module:
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+def test_an_earlier_path_is_the_module_itself_and_is_not_there_before_its_import() -> None:
+    program = (
+        "import sys, importlib.util, redbroker.client, redbroker.streams; before = len(sys.modules);"
+        " [hasattr(each, 'x') for each in list(sys.modules.values())]; assert len(sys.modules) == before;"
+        " assert importlib.util.find_spec('redbroker.client.app.testing'); importlib.invalidate_caches();"
+        " assert redbroker.errors is sys.modules['redbroker.base.errors']"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
 def test_a_module_that_has_moved_keeps_the_name_of_its_logger() -> None:
     modules = {earlier: importlib.import_module(f"redbroker.{now}") for now, earlier in MOVED.items()}
     names = {f"redbroker.{earlier}": each.log.name for earlier, each in modules.items() if hasattr(each, "log")}

@@ -53,6 +53,12 @@ async def test_errors_for_unknown_names_suggest_similar_ones(valkey: Server) -> 
             await admin.delete_topic("order")
         with pytest.raises(KafkaError, match="orders has partitions 0 to 0, not 1"):
             await admin.trim({TopicPartition("orders", 1): 0})
+        for name in (b"orders", "\ud800"):
+            with raises_code(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION):
+                await admin.delete_topic(name)
+        assert await admin.list_topics() == {"orders": 1}
+        with raises_code(ErrorCode.INVALID_CONFIG):
+            await admin.create_topic("orders", configs={"retention.ms": "soon"}, if_not_exists=True)
         with raises_code(ErrorCode.INVALID_CONFIG):
             await admin.alter_configs("orders", {"retention.mss": "1"})
         with pytest.raises(KafkaError, match="there is no group billing; `redbroker group list` shows"):

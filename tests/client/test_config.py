@@ -83,7 +83,7 @@ import redbroker
 new = set(sys.modules) - before
 heavy = {"asyncio", "pydantic", "redis", "hiredis", "anyio", "redbroker.client", "redbroker.engine"} & new
 assert not heavy, heavy
-ours = {name for name in new if name.startswith("redbroker") and hasattr(sys.modules[name], "__file__")}
+ours = {name for name in new if name.startswith("redbroker")}
 assert ours == {"redbroker", "redbroker.base", "redbroker.base.earlier_names"}, ours
 assert len(new) < 50, sorted(new)  # `typing` and its imports
 assert set(redbroker.HOMES) <= set(dir(redbroker))
