@@ -7,8 +7,6 @@ import time
 from contextlib import suppress
 from datetime import datetime, tzinfo
 
-__all__ = ["is_future", "moment_ms", "moment_text"]
-
 SKEW_MS = 60_000
 """How far the clock of the machine that wrote a time can be ahead."""
 

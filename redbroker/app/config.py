@@ -14,8 +14,6 @@ from redbroker.client.config import ClientConfig
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
 
-__all__ = ["AppConfig", "StreamsConfig", "SubscriptionConfig"]
-
 
 class SubscriptionConfig(ConsumerConfig):
     """Settings that `topic.subscribe` accepts in addition to its arguments."""

@@ -7,8 +7,6 @@ from numbers import Real
 from typing import Any
 from zoneinfo import ZoneInfo
 
-__all__ = ["check_numbers", "whole_number", "zone"]
-
 
 def check_numbers(**arguments: object) -> None:
     """Raise TypeError if one of these arguments is no number. None is allowed."""

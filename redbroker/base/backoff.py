@@ -11,8 +11,6 @@ from typing import TypeVar
 
 from redbroker.base.errors import KafkaError
 
-__all__ = ["Backoff"]
-
 T = TypeVar("T")
 DOUBLINGS_MAX = 10
 

@@ -15,11 +15,6 @@ from typing import Any
 
 from redbroker.base.units import MS, exact_ms, is_bare_number
 
-__all__ = [
-    "LONGEST_MS", "MAX_MS", "Duration", "DurationError", "Span", "in_ms", "in_seconds", "in_unit", "span_ms",
-    "time_left_s", "time_limit_s",
-]  # fmt: skip
-
 Span = str | timedelta
 """A duration that says its unit: `"30s"` or `timedelta(seconds=30)`."""
 Duration = Span | float

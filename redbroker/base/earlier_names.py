@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, cast
 if TYPE_CHECKING:
     from importlib.abc import Loader, PathEntryFinder
 
-__all__ = ["FINDINGS", "MOVED", "SETTINGS", "keep_import_paths", "logger_name"]
 
 SETTINGS: Mapping[str, str] = {"offset_metadata_bytes_max": "offset_metadata_characters_max"}
 

@@ -7,8 +7,6 @@ import traceback
 from pathlib import Path
 from types import FrameType, TracebackType
 
-__all__ = ["LoggedTracebacks", "cause_of", "line_of", "traceback_of"]
-
 OWN = (*(str(Path(__file__).parents[1] / each) for each in ("app", "client")), str(Path(asyncio.__file__).parent))
 LINES_MAX = 1_000
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-__all__ = ["FileChanges"]
-
 
 class FileChanges:
     """Compares files with their state at the last call. Create it before you read the files. None is no file."""

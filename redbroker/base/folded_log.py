@@ -6,8 +6,6 @@ import logging
 import time
 from collections.abc import Hashable
 
-__all__ = ["FoldedLog"]
-
 INTERVAL_S = 10.0
 KEYS_MAX = 1_000
 

@@ -24,8 +24,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Set
 from typing import Any
 
-__all__ = ["later_fields"]
-
 
 def later_fields(stored: Mapping[str, Any], known: Set[str]) -> Mapping[str, Any]:
     """The fields of a stored object whose names are not `known`."""

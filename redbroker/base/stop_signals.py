@@ -16,8 +16,6 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-__all__ = ["NEW_PROCESS", "ignore_stop_signals", "stop_signals"]
-
 NEW_PROCESS: dict[signal.Signals, Any] = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
 SAME_S = 0.5
 """Ctrl-C reaches a process twice if its parent, such as `npm` or a supervisor, also passes it on."""

@@ -6,8 +6,6 @@ import codecs
 import contextlib
 import re
 
-__all__ = ["MARKS", "as_utf8", "env_value", "password_in", "without_quotes"]
-
 MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
 """Byte order marks, and the encoding of the text after them."""
 QUOTES = ('""', "''", "“”", "„“", "””", "‘’", "’’", "«»")

@@ -10,8 +10,6 @@ import asyncio
 import sys
 from types import TracebackType
 
-__all__ = ["timeout"]
-
 
 class _Timeout(asyncio.Timeout):  # type: ignore[misc]  # it is final for type checkers
     """The timeout for older versions."""

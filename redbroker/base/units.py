@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-__all__ = ["MS", "SIZES", "TIMES", "exact_ms", "is_bare_number", "size_bytes", "time_ms"]
-
 TIMES = "30s, 15m, 12h, 7d or 2w"
 SIZES = "500kB, 64MiB or 1.5GB"
 """Examples for errors."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ["DEPTH_MAX", "ITEMS_MAX", "TOO_MANY", "check_json", "items_max", "limited"]
-
 ITEMS_MAX = 2_000_000
 """Fields and elements."""
 ITEMS_PER_BYTE = 8

@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from redbroker.broker.session import Session
     from redbroker.engine import Engine
 
-__all__ = ["Audit", "Event", "line_of_command", "line_of_note"]
 
 log = logging.getLogger("redbroker.audit")
 

@@ -25,8 +25,6 @@ from redbroker.engine.metadata.creators import CREATOR
 from redbroker.wire.frame import RESPONSE_FRAME_HEAD, RESPONSE_HEAD, Buffer, peek, read_request_header
 from redbroker.wire.primitives import MalformedMessage
 
-__all__ = ["Request", "read_request", "respond"]
-
 log = logging.getLogger(__name__)
 
 LARGE_BYTES = 65_536

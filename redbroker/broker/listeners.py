@@ -22,9 +22,6 @@ from redbroker.settings.config import SettingsError
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
-__all__ = [
-    "Listener", "advertised_hosts", "checks_acls", "console_mode", "http_listener", "listeners_of", "needs_no_login",
-]  # fmt: skip
 
 PROTOCOLS = ("plaintext", "ssl", "sasl_plaintext", "sasl_ssl")
 CLIENT_AUTH = ("none", "requested", "required")

@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.settings.config import Settings
 
-__all__ = ["Quotas"]
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)

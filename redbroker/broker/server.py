@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.settings.config import Settings
 
-__all__ = ["Server", "serving"]
 
 log = logging.getLogger(__name__)
 

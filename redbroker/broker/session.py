@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from redbroker.security.addresses import machine_of
 
-__all__ = ["ANONYMOUS", "CloseConnection", "Session"]
-
 ANONYMOUS = "User:ANONYMOUS"
 """The principal of a client without a login, as in Kafka."""
 

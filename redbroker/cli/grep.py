@@ -15,7 +15,6 @@ from redbroker.base.errors import UsageError
 if TYPE_CHECKING:
     from redbroker.wire.records import Record
 
-__all__ = ["Grep"]
 
 TICK_S = 1.0
 """Processor time between two checks."""

@@ -7,8 +7,6 @@ import sys
 
 from redbroker.base.errors import UsageError
 
-__all__ = ["advice", "check_pasted"]
-
 DASH = "[\u2010-\u2015\u2212]"
 PASTED = re.compile(f"^{DASH}|(?:^|=)[\u2018-\u201f\u00ab]|[\u00a0\u2007\u200b\u202f\ufeff]")
 """Dashes and quotes of word processors where the shell needs others, and spaces that separate no words."""

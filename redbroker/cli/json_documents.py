@@ -6,8 +6,6 @@ import codecs
 
 from redbroker.cli.json_records import elements_of
 
-__all__ = ["Documents"]
-
 BYTES_MAX = 64 << 20
 """The longest pretty-printed object: larger than a record."""
 

@@ -13,8 +13,6 @@ import orjson
 from redbroker.admin.moments import moment_ms
 from redbroker.wire.records import NO_TIMESTAMP, Record
 
-__all__ = ["elements_of", "record_of", "unused"]
-
 Headers = list[tuple[str, bytes | None]]
 
 FIELDS = ("value", "key", "headers", "partition", "timestamp")

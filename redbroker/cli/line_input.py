@@ -10,8 +10,6 @@ from collections.abc import AsyncIterator, Callable
 from redbroker.base.errors import UsageError
 from redbroker.base.text_files import MARKS
 
-__all__ = ["READ_BYTES", "portions"]
-
 READ_BYTES = 1 << 20
 """Maximum bytes read from the input at once; bounds the records in flight."""
 NOT_TEXT = {

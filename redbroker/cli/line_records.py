@@ -13,8 +13,6 @@ from redbroker.cli.json_documents import Documents
 from redbroker.cli.json_records import FIELDS, UTF_16, WHOLE, record_of, unused
 from redbroker.wire.records import NO_TIMESTAMP, Record
 
-__all__ = ["Lines"]
-
 NULL = b"NULL"
 """How `redbroker consume` prints a missing key or value."""
 

@@ -11,8 +11,6 @@ from contextlib import AbstractAsyncContextManager
 from redbroker.base.durations import LONGEST_MS, Duration, in_ms, time_left_s
 from redbroker.base.timeouts import timeout
 
-__all__ = ["Clock", "ManualClock"]
-
 SLEEP_S_MAX = 60.0
 """`sleep_until` reads the clock again after this time, because the system's clock may have been set."""
 

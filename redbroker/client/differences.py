@@ -17,8 +17,6 @@ from typing import Any
 
 from pydantic import BaseModel
 
-__all__ = ["difference"]
-
 
 def difference(sent: Any, read: Any, path: str = "", *, defaults: bool = False) -> str | None:
     """The first part that differs, and how; None if there is none. Without its value, which may be secret.

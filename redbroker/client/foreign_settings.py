@@ -5,8 +5,6 @@ Settings that only have another name here are in the `kafka_names` of `ProducerC
 
 from __future__ import annotations
 
-__all__ = ["advice"]
-
 SECURITY = (
     "the SDK connects to Redis: put user and password into the URL, and use rediss:// with storage_tls_ca_file for TLS"
 )

@@ -10,8 +10,6 @@ import os
 import threading
 from collections.abc import Callable
 
-__all__ = ["after_fork", "check_fork"]
-
 FUNCTIONS: list[Callable[[], None]] = []
 lock = threading.Lock()
 used_in = 0

@@ -26,8 +26,6 @@ from redbroker.streams.values.any_value import decode_value, without_ids
 from redbroker.streams.values.serdes import SchemaSerde, Serde
 from redbroker.streams.values.windowed_key import WindowedKey, windowed
 
-__all__ = ["BYTES", "JSON", "STR", "decode_record", "serializer_for"]
-
 
 def _check_bytes(value: Any) -> bytes | None:
     if value is None or isinstance(value, bytes):

@@ -47,7 +47,6 @@ if TYPE_CHECKING:
 
     from redbroker.console.context import Console
 
-__all__ = ["application"]
 
 log = logging.getLogger(__name__)
 

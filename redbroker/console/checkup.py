@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
-__all__ = ["Checkup"]
-
 log = logging.getLogger(__name__)
 
 RENEW_S, VALID_S = 60.0, 90.0

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from redbroker.operations.records.schema_values import SchemaValues
     from redbroker.wire.records import Record
 
-__all__ = ["Console", "cluster_of", "console_of", "from_console", "topic_of", "visitor_of"]
 
 SCHEMAS_S = 2.0
 """How long a page waits for the schema registry."""

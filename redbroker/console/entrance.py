@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     from redbroker.console.access import Access
 
-__all__ = ["Entrance", "foreign_sender"]
 
 SAFE = ("GET", "HEAD")
 """Methods that change nothing."""

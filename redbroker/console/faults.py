@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from redbroker.base.errors import ErrorCode, KafkaError
 
-__all__ = ["sentence_of", "status_of"]
-
 STATUS = {
     ErrorCode.UNKNOWN_TOPIC_OR_PARTITION: 404, ErrorCode.GROUP_ID_NOT_FOUND: 404, ErrorCode.RESOURCE_NOT_FOUND: 404,
     ErrorCode.TOPIC_AUTHORIZATION_FAILED: 403, ErrorCode.GROUP_AUTHORIZATION_FAILED: 403,

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from starlette.responses import Response
     from starlette.types import Scope
 
-__all__ = ["Files", "url_of"]
 
 FOLDER = Path(__file__).parent / "static"
 YEAR = "max-age=31536000, immutable"

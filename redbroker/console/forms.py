@@ -10,7 +10,6 @@ from redbroker.base.errors import UsageError
 if TYPE_CHECKING:
     from starlette.requests import Request
 
-__all__ = ["form_of"]
 
 FIELDS_MAX = 1_000
 

@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from redbroker.engine.health.status import PartitionStatus
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["History"]
 
 log = logging.getLogger(__name__)
 

@@ -10,8 +10,6 @@ from urllib.parse import urlencode
 if TYPE_CHECKING:
     from starlette.requests import Request
 
-__all__ = ["Listing"]
-
 
 class Listing:
     """What the URL of a list asks for. Templates use it for the heads of columns, and for links to other pages.

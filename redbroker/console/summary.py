@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from redbroker.console.context import Console
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["Summary", "duration", "summary_of"]
-
 
 class Summary(NamedTuple):
     """A topic as one visitor may see it."""

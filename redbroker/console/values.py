@@ -13,8 +13,6 @@ from typing import Literal
 
 import orjson
 
-__all__ = ["Shown", "shown"]
-
 PREVIEW_CHARS = 160
 TEXT_CHARS = 256 * 1024
 """The longest text on a page. Browsers become slow with much more; the download has all bytes."""

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from redbroker.engine.redis.storage import RedisStorage
     from redbroker.settings.config import Settings
 
-__all__ = ["connect", "preload", "wait_for_storage"]
 
 log = logging.getLogger(__name__)
 

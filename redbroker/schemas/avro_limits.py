@@ -13,8 +13,6 @@ from redbroker.base.value_limits import DEPTH_MAX, ITEMS_MAX, TOO_MANY, items_ma
 from redbroker.schemas.avro_types import Type
 from redbroker.wire.record_set import read_varint
 
-__all__ = ["check_of"]
-
 EMPTY_ITEMS_MAX = 10_000
 """Items of arrays that need no bytes, in one key or value."""
 ITEMS_FREE, ITEMS_PER_BYTE = 50_000, 32

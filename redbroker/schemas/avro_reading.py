@@ -14,8 +14,6 @@ from redbroker.schemas.declared import Declared
 from redbroker.schemas.named import Branch, named, tags_of
 from redbroker.schemas.registry import library
 
-__all__ = ["Resolution", "default_of"]
-
 Convert = Callable[[Any], Any]
 DECIMAL_BYTES_MAX = 1_024
 """The time to convert a number grows with the square of its size."""

@@ -10,8 +10,6 @@ from typing import Any
 
 from redbroker.schemas.avro_types import Type
 
-__all__ = ["time_reader", "warn_of_no_unit"]
-
 log = logging.getLogger(__name__)
 
 EPOCH, DAY = datetime(1970, 1, 1, tzinfo=UTC), 86_400 * 10**9

@@ -15,8 +15,6 @@ from redbroker.schemas.avro_types import Type
 from redbroker.schemas.named import Branch, Named, NamedFields, tags_of
 from redbroker.schemas.registry import library
 
-__all__ = ["Writing"]
-
 Prepare = Callable[[Any], Any]
 ACCEPTS: dict[str, Callable[[Any], bool]] = {
     "null": lambda value: value is None,

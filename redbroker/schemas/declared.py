@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-__all__ = ["Declared"]
-
 TIMES = frozenset(("datetime", "date", "time", "timedelta"))
 OWN_CODE = ("function-before", "function-wrap", "function-plain")
 """Validators that get the value as it is read."""

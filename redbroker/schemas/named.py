@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-__all__ = ["Branch", "Named", "NamedFields", "NamedSymbol", "like", "named", "tags_of"]
-
 TAGS = ("kind", "type", "event_type", "tag")
 
 

@@ -9,8 +9,6 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.value_limits import ITEMS_MAX, TOO_MANY, items_max
 from redbroker.wire.record_set import read_varint
 
-__all__ = ["UNSET_IN_CLASS", "check_of"]
-
 UNSET_IN_CLASS = 1 / 16
 """What a field that is not set counts in a message. In a dict, it counts as any other."""
 

@@ -10,8 +10,6 @@ from typing import Any
 
 from redbroker.schemas.registry import library
 
-__all__ = ["message_of", "plain_of"]
-
 log = logging.getLogger(__name__)
 
 TIME, SPAN = "google.protobuf.Timestamp", "google.protobuf.Duration"

@@ -13,8 +13,6 @@ from redbroker.schemas.registry import Registry, RejectedError, UnreadableError,
 from redbroker.schemas.schema import Reader
 from redbroker.wire.schema_ids import head_of
 
-__all__ = ["Readers"]
-
 UNKNOWN_S = 5.0
 """After this time, an id that the registry did not know is requested again."""
 UNKNOWN_MAX = 10_000

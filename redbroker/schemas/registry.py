@@ -20,18 +20,6 @@ from urllib.parse import unquote
 from redbroker.base.errors import install_fix
 from redbroker.base.timeouts import timeout
 
-__all__ = [
-    "Registry",
-    "RejectedError",
-    "UnavailableError",
-    "UnreadableError",
-    "Written",
-    "client_library",
-    "context_of",
-    "library",
-    "mock_client",
-]
-
 T = TypeVar("T")
 LOGIN = re.compile(r"(?<=://)(.*)@")
 NEXT_URL = re.compile(r",\s*(?=https?://)", re.IGNORECASE)

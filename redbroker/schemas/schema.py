@@ -10,8 +10,6 @@ from typing import Any, ClassVar
 
 from redbroker.schemas.registry import Written, client_library
 
-__all__ = ["Reader", "Schema", "json_text"]
-
 Reader = Callable[[bytes], Any]
 """Decodes what follows the magic byte and the id."""
 

@@ -22,11 +22,6 @@ import orjson
 
 from redbroker.security.addresses import is_address, normal_address
 
-__all__ = [
-    "ANY_HOST", "ANY_NAME", "ANY_USER", "CLUSTER_NAME", "AclBinding", "AclFilter", "AclRules", "Operation",
-    "PatternType", "Permission", "ResourceType", "unpack_acls",
-]  # fmt: skip
-
 CLUSTER_NAME = "kafka-cluster"
 """The name of the only resource of type CLUSTER."""
 ANY_NAME, ANY_HOST, ANY_USER = "*", "*", "User:*"

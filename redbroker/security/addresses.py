@@ -7,8 +7,6 @@ from collections.abc import Collection
 from ipaddress import IPv6Address, ip_address, ip_network
 from urllib.parse import urlsplit
 
-__all__ = ["foreign_host", "is_address", "is_loopback", "machine_of", "normal_address"]
-
 PRIVATE = {"local", "internal"}
 """Domains that cannot be bought (RFC 6761, RFC 6762, ICANN's resolution 2024.07.29.06)."""
 

@@ -6,8 +6,6 @@ from redbroker.security.acls import AclBinding
 from redbroker.security.quotas import QuotaEntity
 from redbroker.security.scram import Mechanism
 
-__all__ = ["described"]
-
 
 def described(table: str, field: str, value: str | None) -> dict[str, str]:
     """Return the details of one change of a stored field. `value` is None if the field was removed."""

@@ -13,8 +13,6 @@ from cryptography import x509
 
 from redbroker.settings.config import SettingsError
 
-__all__ = ["NoPrincipalError", "PrincipalRules", "distinguished_name", "subject"]
-
 KEYWORDS = {
     "2.5.4.3": "CN",
     "2.5.4.6": "C",

@@ -14,8 +14,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-__all__ = ["Allowance", "fair_part"]
-
 UNUSED_SHARE = 0.1
 """A worker without demand keeps this share of an even part, so that new clients can begin at once."""
 RETURN_S = 0.2

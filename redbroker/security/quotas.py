@@ -21,12 +21,6 @@ from typing import Final, NamedTuple, TypeVar
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.security.addresses import is_address, normal_address
 
-__all__ = [
-    "CLIENT_ID_MAX", "CLIENT_KEYS", "CONNECTIONS", "CONSUMER_BYTES", "DEFAULT", "IP_KEYS", "KINDS", "MUTATIONS",
-    "PRODUCER_BYTES", "REQUEST_TIME", "Limit", "QuotaEntity", "QuotaTable", "check_quota", "entity_of",
-    "in_kafka_order", "names_of", "pack_quotas", "unpack_quotas",
-]  # fmt: skip
-
 T = TypeVar("T")
 
 PRODUCER_BYTES: Final = "producer_byte_rate"

@@ -23,11 +23,6 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-__all__ = [
-    "ITERATIONS_MAX", "ITERATIONS_MIN", "ITERATIONS_NEW", "Form", "Mechanism", "ScramCredential", "ScramError",
-    "ScramServer", "decoy", "derive", "from_salted_password", "likely_form", "matches",
-]  # fmt: skip
-
 ITERATIONS_MIN, ITERATIONS_MAX = 4_096, 16_384
 """Kafka's limits. The client does this work at every login, and with PLAIN the server."""
 ITERATIONS_NEW = ITERATIONS_MAX

@@ -8,11 +8,6 @@ from itertools import islice
 
 from redbroker.security.scram import Form, Mechanism, ScramCredential
 
-__all__ = [
-    "ONLY_SUPER_USERS", "Forms", "Users", "field_of", "fields_of", "find", "first_mechanism", "is_protected",
-    "name_problem", "password_problem", "users_of",
-]  # fmt: skip
-
 NAME_CHARACTERS_MAX = 255
 PASSWORD_CHARACTERS_MIN = 8
 """NIST SP 800-63B requires as many."""

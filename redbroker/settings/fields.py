@@ -17,8 +17,6 @@ from redbroker.base.durations import in_unit
 from redbroker.base.units import SIZES, is_bare_number, size_bytes
 from redbroker.settings.secret_files import SECRET_FILES
 
-__all__ = ["Field", "field", "fields_of", "time_unit_of", "without_unit"]
-
 Parser = Callable[[Any], object]
 TIME_UNITS = {"ms": "milliseconds", "minutes": "minutes"}
 """By the part of a setting's name that says its unit."""

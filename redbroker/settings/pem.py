@@ -16,8 +16,6 @@ from redbroker.settings.secret_files import shown
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
 
-__all__ = ["check_key", "client_context", "load_own", "read_certificates"]
-
 
 def client_context(setting: str, ca_file: Path | None) -> ssl.SSLContext:
     """Return a context for connections to servers whose certificates these CA certificates have signed."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-__all__ = ["SECRET_FILES", "shown"]
-
 SECRET_FILES = ("key_file", "password_file", "users_file", "tokens_file")
 """How the names of these settings end."""
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
-__all__ = ["BatchSize", "TooManyResults", "Turns"]
-
 BATCH_RECORDS = 2_000
 FIRST_RECORDS = 16
 """Size of the first batch. Even if functions need 2 s per record, a session does not expire meanwhile."""

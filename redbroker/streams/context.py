@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from redbroker.streams.stores.window_store import WindowStore
     from redbroker.streams.stream_time import StreamTime
 
-__all__ = ["Clock", "TaskContext"]
-
 
 class Clock(Protocol):
     """The system's clock, or one that a test moves."""

@@ -13,8 +13,6 @@ from typing import TypeVar
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.streams.description import PRIVATE, Application, Described, StoredState, SubtopologyDescription
 
-__all__ = ["adopt", "check_partition"]
-
 D = TypeVar("D", bound=Described)
 
 

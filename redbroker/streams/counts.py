@@ -9,7 +9,6 @@ if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import Changes
     from redbroker.streams.records import Records
 
-__all__ = ["COMMITS", "Counts"]
 
 COMMITS = "", "commits"
 

@@ -13,8 +13,6 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from redbroker.base.errors import known_later
 
-__all__ = ["PRIVATE", "Application", "Operation", "StoredState", "SubtopologyDescription", "read_application"]
-
 PRIVATE = "private"
 """The kind of stores that only their operator understands."""
 

@@ -10,8 +10,6 @@ if TYPE_CHECKING:
     from redbroker.streams.records import Headers
     from redbroker.streams.topology import Source
 
-__all__ = ["DeadLetter", "Failures"]
-
 
 class DeadLetter(NamedTuple):
     """Where a copy of a failed record goes, with these headers."""

@@ -17,7 +17,6 @@ from redbroker.streams.values.serdes import JSON, TEXT, Serde
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
 
-__all__ = ["App", "Flow", "K", "Make", "New", "Result", "V", "add_source"]
 
 K = TypeVar("K", covariant=True, default=Any)
 V = TypeVar("V", covariant=True, default=Any)

@@ -14,19 +14,6 @@ from typing import Any
 from redbroker.streams.records import Records
 from redbroker.streams.topology import wrong
 
-__all__ = [
-    "CONSTANT",
-    "call_each",
-    "cancelled_as_failure",
-    "check_initial",
-    "fold",
-    "over",
-    "over_values",
-    "own_copy",
-    "takes_key",
-    "with_key",
-]
-
 log = logging.getLogger(__name__)
 
 CONSTANT = frozenset((int, float, str, bool, bytes, type(None)))

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from redbroker.streams.records import Records
     from redbroker.streams.topology import Topology
 
-__all__ = ["GlobalRows", "GlobalTable"]
 
 log = logging.getLogger(__name__)
 

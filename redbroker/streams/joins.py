@@ -13,8 +13,6 @@ from typing import Any, Literal, NamedTuple
 from redbroker.base.durations import Span
 from redbroker.streams.topology import checked_ms, wrong
 
-__all__ = ["How", "JoinWindow", "Joiner", "check_arguments", "join_window"]
-
 How = Literal["inner", "left", "outer"]
 Joiner = Callable[[Any, Any, Any], Any]
 """Gets key, left value and right value."""

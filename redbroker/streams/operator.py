@@ -7,8 +7,6 @@ from collections.abc import Awaitable, Callable
 
 from redbroker.streams.records import Records
 
-__all__ = ["Operator", "Transform"]
-
 
 class Operator:
     """Receives records and forwards others. The methods in `next` receive what it forwards.

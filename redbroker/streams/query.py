@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import StateReads
     from redbroker.streams.topology import Topology
 
-__all__ = ["Query", "StoreReads", "Stores"]
 
 KNOWN_S = 5.0
 """How long the description of an application is used before it is read again."""

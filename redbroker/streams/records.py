@@ -6,8 +6,6 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import compress
 from typing import Any, NamedTuple
 
-__all__ = ["Headers", "Records", "Row"]
-
 Headers = Sequence[tuple[str, bytes | None]]
 Row = tuple[Any, Any, int, Headers, int] | tuple[Any, Any, int, Headers, int, Any]
 """Key, value, time, headers and stream time of one record; for changes of a table, also the value before."""

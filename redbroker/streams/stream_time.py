@@ -24,7 +24,6 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from redbroker.streams.records import Headers
 
-__all__ = ["NOW", "Limit", "StreamTime", "own_ms", "with_time", "without_time"]
 
 NOW = "rb-now"
 """The header in which an internal topic has the stream time of a record. Missing if it is the record's timestamp.

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.operator import Operator
 
-__all__ = ["Node", "OnFailure", "Source", "StoreFormat", "Subtopology", "Topology", "encoding"]
 
 OnFailure = Literal["raise", "skip", "dead-letter"]
 

@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from redbroker.streams.stream import Stream
     from redbroker.streams.values.serdes import Serde
 
-__all__ = ["Windowed"]
 
 First = TypeVar("First")
 To = TypeVar("To", bound=Flow[Any, Any])

@@ -24,8 +24,6 @@ from uuid import UUID
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.wire.records import LENGTH_END, OFFSET_AND_EPOCH, Buffer, crc32c
 
-__all__ = ["HEAD_BYTES", "AbortedRange", "Block", "DamagedObject", "Head", "ObjectWriter", "check_blocks", "read_head"]
-
 MAGIC = b"RBLOG\0\0\x01"
 HEAD_BYTES = 8_192
 BLOCK_BYTES = 262_144

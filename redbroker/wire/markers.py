@@ -11,8 +11,6 @@ import struct
 from redbroker.wire.record_set import Record, join_records
 from redbroker.wire.records import CONTROL, TRANSACTIONAL, batch_of_payload
 
-__all__ = ["marker_batch"]
-
 KEY, VALUE = struct.Struct(">hh"), struct.Struct(">hi")
 ABORT, COMMIT = (bytes(join_records([Record(0, 0, KEY.pack(0, kind), VALUE.pack(0, 0))], 0)[0]) for kind in (0, 1))
 

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-__all__ = ["head_of", "with_id", "without_id"]
-
 Headers = Sequence[tuple[str, bytes | None]]
 
 

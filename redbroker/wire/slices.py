@@ -13,8 +13,6 @@ from redbroker.wire.compression import NAMES
 from redbroker.wire.record_set import malformed, read_varint
 from redbroker.wire.records import BatchHeader, batch_of_payload
 
-__all__ = ["Slice", "keep_slices", "slices"]
-
 new_tuple = tuple.__new__
 
 

@@ -36,8 +36,6 @@ from redbroker.wire.records import (
     new_tuple,
 )  # fmt: skip
 
-__all__ = ["check_produced", "is_plausible", "largest_timestamp", "recompress", "too_large"]
-
 FRESH_MS = 60_000
 """Records are not from the future, so a maxTimestamp of the last minute is wrong by less than a minute."""
 BYTES_MAX = (1 << 31) - 1

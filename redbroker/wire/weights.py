@@ -13,7 +13,6 @@ try:  # optional: needs a C compiler and Python's headers at installation
 except ImportError:
     compiled = None  # type: ignore[assignment]
 
-__all__ = ["heaviest", "is_heaviest"]
 
 MASK = 2**64 - 1
 

@@ -9,8 +9,6 @@ from typing import Any
 from redbroker.client.tracing import opentelemetry, processing
 from redbroker.client.types import ConsumerRecord
 
-__all__ = ["processing_batch"]
-
 COUNT = "messaging.batch.message_count"
 
 

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from redbroker.client.clock import Clock
     from redbroker.client.types import ConsumerRecord
 
-__all__ = ["Chain", "Counts"]
 
 T = TypeVar("T")
 

@@ -11,8 +11,6 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ["close_broken_connections", "forget_connections", "uses_django", "with_connections"]
-
 
 def with_connections(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Call a function that is not async. Its connections belong to this thread."""

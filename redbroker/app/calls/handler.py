@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from redbroker.app.calls.processes.pool import Processes
     from redbroker.app.sending.outbox import Results
 
-__all__ = ["Arguments", "Handler", "InChild"]
 
 Parameter = inspect.Parameter
 BY_POSITION = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)

@@ -13,8 +13,6 @@ from typing import Any, Concatenate, Generic, Never, Protocol, TypeAlias, TypeVa
 
 from redbroker.base.durations import Duration
 
-__all__ = ["BatchDecorator", "Decorator", "WorkerDecorator"]
-
 V = TypeVar("V")
 C = TypeVar("C")
 H = TypeVar("H", bound=Callable[..., Any])

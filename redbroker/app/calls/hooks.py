@@ -18,8 +18,6 @@ from typing import Any
 from redbroker.app.calls.django_connections import with_connections
 from redbroker.app.calls.threads import Threads
 
-__all__ = ["Hook", "Hooks", "around", "around_plain"]
-
 
 class Hook:
     """A generator, plain or async. `takes`: the names of the arguments that it may ask for.

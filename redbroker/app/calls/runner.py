@@ -9,8 +9,6 @@ from typing import Any
 
 from redbroker.app.calls.supervisor import Supervisor
 
-__all__ = ["Runner"]
-
 
 class Runner(ABC):
     """Runs a subscription, the worker of a queue, or all streams of an app. It runs once.

@@ -8,8 +8,6 @@ from typing import Any
 
 from redbroker.base.background import stop
 
-__all__ = ["Supervisor"]
-
 
 class Supervisor:
     """A failure only sets `ended`. The other tasks continue, so that their owner can stop them in its order."""

@@ -22,8 +22,6 @@ from typing import Any, TypeVar
 from redbroker.base.python_internals import lacks_executor
 from redbroker.client.errors import as_exception
 
-__all__ = ["TEST_THREAD", "Threads", "keep_context"]
-
 T = TypeVar("T")
 Job = Callable[[], bool]
 """A call. Returns whether it has succeeded."""

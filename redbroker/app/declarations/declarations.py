@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
     from redbroker.streams.values.serdes import Serde
 
-__all__ = ["Declarations"]
-
 
 class Declarations:
     """The topics, subscriptions, queues, hooks and streams of `app`, and the sender that they share."""

@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.settings.kafka_configs.values import ConfigValue
 
-__all__ = ["StreamSources"]
 
 Key = TypeVar("Key", default=str)
 Value = TypeVar("Value", default=Any)

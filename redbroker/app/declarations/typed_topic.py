@@ -47,8 +47,6 @@ if TYPE_CHECKING:
         exactly_once: bool
 
 
-__all__ = ["DRAIN_S", "TypedTopic"]
-
 DRAIN_S = 10.0
 K = TypeVar("K", default=bytes)
 V = TypeVar("V", default=bytes)

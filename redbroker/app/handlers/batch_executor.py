@@ -18,8 +18,6 @@ from redbroker.base.background import stop
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock
 
-__all__ = ["BatchExecutor"]
-
 R = TypeVar("R")
 
 

@@ -21,8 +21,6 @@ from redbroker.base.types import TopicPartition
 from redbroker.client.tracing import record_error
 from redbroker.client.types import ConsumerRecord
 
-__all__ = ["BatchProcessor"]
-
 SENDS_AT_ONCE = 500
 
 Decoded = tuple[ConsumerRecord, ConsumerRecord]

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.client.types import Sent
 
-__all__ = ["BatchResults"]
 
 NO_RECORD = (
     "With exactly_once=True, a job with delay=, at= or unique= must belong to one record of the batch: the next attempt"

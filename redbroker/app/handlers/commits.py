@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from redbroker.app.sending.outbox import Outbox
     from redbroker.client.consumer.consumer import Consumer
 
-__all__ = ["SubscriptionCommits", "deliveries_of", "metadata_of"]
 
 log = logging.getLogger(logger_name(__name__))
 

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.consumer import Consumer
     from redbroker.engine import Engine
 
-__all__ = ["FinishedRetries"]
 
 log = logging.getLogger(logger_name(__name__))
 

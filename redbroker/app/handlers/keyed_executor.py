@@ -23,8 +23,6 @@ from redbroker.base.background import stop
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 
-__all__ = ["KeyedExecutor", "OffsetTracker"]
-
 R = TypeVar("R")
 
 

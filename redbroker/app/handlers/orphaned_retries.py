@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["warn_of_orphaned_retries"]
 
 log = logging.getLogger(logger_name(__name__))
 

@@ -31,8 +31,6 @@ from redbroker.client.errors import BrokenBatchError, DeserializationError
 from redbroker.client.tracing import record_error
 from redbroker.client.types import ConsumerRecord
 
-__all__ = ["RecordProcessor"]
-
 log = logging.getLogger(logger_name(__name__))
 
 

@@ -39,8 +39,6 @@ from redbroker.client.consumer.transactions import LOST, MemberTransactions
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.types import ConsumerRecord
 
-__all__ = ["SubscriptionRunner"]
-
 log = logging.getLogger(logger_name(__name__))
 
 COMMIT_S = 0.2

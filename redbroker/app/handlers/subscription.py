@@ -20,8 +20,6 @@ from redbroker.client.config import configure
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.metadata.topic import check_topic_argument
 
-__all__ = ["Subscription", "Undecodable"]
-
 Undecodable = Literal["raise", "skip", "dead-letter"]
 CONCURRENCY_MAX = 1_000
 BATCH_MAX = 10_000

@@ -17,8 +17,6 @@ from redbroker.streams.query import StoreReads, Stores
 if TYPE_CHECKING:
     from redbroker.app.config import AppConfig
 
-__all__ = ["Host"]
-
 
 class Host:
     """Has the declarations of `app`, and at most one instance that runs. `is_shared`: as for `Instance`."""

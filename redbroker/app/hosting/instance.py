@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from redbroker.client.connection import Connection
     from redbroker.client.types import ConsumerRecord
 
-__all__ = ["Instance"]
 
 log = logging.getLogger(logger_name("redbroker.app.app"))
 

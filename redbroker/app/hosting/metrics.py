@@ -24,8 +24,6 @@ from redbroker.app.hosting.host import Host
 from redbroker.app.streams.metrics import stream_metrics
 from redbroker.base.background import running_loop
 
-__all__ = ["AppMetrics"]
-
 SentCounts = tuple[dict[str, int], dict[str, int]]
 Values = tuple[dict[str, Any], SentCounts]
 

@@ -12,8 +12,6 @@ from redbroker.app.hosting.host import Host
 from redbroker.app.hosting.probes import with_probes
 from redbroker.base.stop_signals import stop_signals
 
-__all__ = ["run"]
-
 
 def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
     """See `RedBroker.run`."""

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
     from redbroker.engine.shares.results import Results
 
-__all__ = ["Attempt"]
 
 T = TypeVar("T")
 

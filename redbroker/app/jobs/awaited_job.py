@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.engine.shares.delayed import Place
 
-__all__ = ["AwaitedJob", "cancelled", "lost"]
 
 GONE = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 REASONS = {

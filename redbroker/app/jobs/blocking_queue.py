@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.base.durations import Duration
 
-__all__ = ["AsyncQueue", "BlockingQueue", "SendOptions"]
 
 V = TypeVar("V")
 Sent = TypeVar("Sent", contravariant=True)

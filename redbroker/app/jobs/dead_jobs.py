@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import Log
     from redbroker.engine.shares.shares import AcquiredRange, SharePartition
 
-__all__ = ["DeadJobs"]
 
 log = logging.getLogger(logger_name(__name__))
 

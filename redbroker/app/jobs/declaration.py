@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.retries import Retry
 
-__all__ = ["FunctionDeclaration"]
 
 P = ParamSpec("P")
 R = TypeVar("R")

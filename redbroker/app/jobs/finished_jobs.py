@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["FinishedJobs"]
 
 log = logging.getLogger(logger_name(__name__))
 

@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
     from redbroker.engine.shares.results import Results
 
-__all__ = ["JobProcessor", "UnfinishedJob"]
 
 log = logging.getLogger(logger_name(__name__))
 

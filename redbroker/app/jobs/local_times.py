@@ -17,8 +17,6 @@ from datetime import UTC, datetime, timedelta, tzinfo
 
 from cronsim import CronSim
 
-__all__ = ["next_time"]
-
 SECOND = timedelta(seconds=1)
 EPOCH = datetime(1970, 1, 1)
 HOURS = 24

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
     from redbroker.engine.shares.shares import ShareLimits, SharePartition
 
-__all__ = ["LockedJob", "LockedPartition"]
 
 log = logging.getLogger(logger_name(__name__))
 

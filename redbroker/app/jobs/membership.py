@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["ShareMembership"]
 
 log = logging.getLogger(logger_name(__name__))
 

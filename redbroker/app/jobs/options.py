@@ -12,8 +12,6 @@ from redbroker.engine.metadata.configs import dlq_of
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.engine.shares.shares import ShareLimits
 
-__all__ = ["QueueOptions"]
-
 LOCK_MS_MIN = 1_000
 KAFKA_LOCK_MS_MAX = 3_600_000
 IN_FLIGHT_MAX = 100_000

@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.worker import Target, Worker
     from redbroker.client.types import ConsumerRecord
 
-__all__ = ["OwnProcesses"]
-
 
 class Reporter:
     """What a `Job` has in a child instead of its `Attempt`. A cancellation kills the child, so it never sees one."""

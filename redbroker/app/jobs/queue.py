@@ -55,7 +55,6 @@ if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import Sent
 
-__all__ = ["Queue"]
 
 log = logging.getLogger(logger_name(__name__))
 

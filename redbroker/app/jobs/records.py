@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from redbroker.engine.shares.reader import Delivery
     from redbroker.engine.shares.shares import AcquiredRange
 
-__all__ = ["BatchDecoder"]
-
 
 class BatchDecoder:
     """Decodes batches. It keeps the last one of each partition, because a member often locks a batch in parts.

@@ -10,8 +10,6 @@ from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 
-__all__ = ["repeated"]
-
 T = TypeVar("T")
 PAUSE_S, PAUSE_S_MAX = 0.05, 1.0
 

@@ -46,7 +46,6 @@ if TYPE_CHECKING:
     from redbroker.app.sending.sender import Running, Sender
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["QueueRunner"]
 
 log = logging.getLogger(logger_name(__name__))
 

@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.delayed import Delayed, Schedule
 
-__all__ = ["Scheduler"]
 
 log = logging.getLogger(logger_name(__name__))
 

@@ -24,8 +24,6 @@ from redbroker.app.jobs.job import Job
 from redbroker.client.differences import difference
 from redbroker.client.serializers import has_structs, reason
 
-__all__ = ["Signature", "UnknownCall", "function_of"]
-
 Parameter = inspect.Parameter
 
 

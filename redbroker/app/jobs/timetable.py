@@ -10,8 +10,6 @@ from redbroker.base.arguments import zone
 from redbroker.base.durations import Duration, in_ms
 from redbroker.base.units import time_ms
 
-__all__ = ["next_ms", "text_of", "times_of"]
-
 INTERVAL_MS_MIN = 1_000
 
 

@@ -15,7 +15,6 @@ from redbroker.base.arguments import check_numbers
 if TYPE_CHECKING:
     from redbroker.app.jobs.signature import Signature
 
-__all__ = ["CONCURRENCY", "DRAIN_S", "ONLY", "Target", "Worker"]
 
 CONCURRENCY, CONCURRENCY_MAX = 16, 10_000
 DRAIN_S = 10.0

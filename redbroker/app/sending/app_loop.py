@@ -27,8 +27,6 @@ from redbroker.base.python_internals import forget_pool_thread
 from redbroker.client import blocking
 from redbroker.client.forks import after_fork, check_fork
 
-__all__ = ["AppLoop", "SendingThread"]
-
 T = TypeVar("T")
 
 PATIENCE_S = 2.0

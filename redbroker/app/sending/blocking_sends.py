@@ -16,7 +16,6 @@ from redbroker.client.types import Sent
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
 
-__all__ = ["BlockingApp", "BlockingTopic"]
 
 K = TypeVar("K", default=bytes)
 V = TypeVar("V", default=bytes)

@@ -14,8 +14,6 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import record_name
 from redbroker.client.types import ConsumerRecord, Sent
 
-__all__ = ["ByteSender", "send_copy", "send_to_dlq"]
-
 log = logging.getLogger(logger_name(__name__))
 
 SEND_AGAIN_S = 0.1

@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
     from redbroker.app.sending.outbox import Results
 
-__all__ = ["CURRENT", "HandlerCall", "Sends", "calls_of", "sends"]
 
 P = ParamSpec("P")
 S = TypeVar("S", bound="Sends")

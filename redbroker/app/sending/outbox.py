@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.engine import Engine
 
-__all__ = ["DelayedJob", "Encoder", "Outbox", "Results"]
 
 UNKNOWN = -1
 OBJECTS_BYTES = 300

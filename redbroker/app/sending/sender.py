@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["Running", "Sender"]
-
 
 class Running(Protocol):
     """What the sender and the runners use of an `Instance` that has connected."""

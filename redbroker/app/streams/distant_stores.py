@@ -9,8 +9,6 @@ if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
     from redbroker.streams.query import Found, Stores
 
-__all__ = ["DistantStores"]
-
 
 class DistantStores:
     """Reads in the event loop of the app, because its connections belong to that."""

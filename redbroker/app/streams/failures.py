@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from redbroker.client.clock import Clock
     from redbroker.streams.topology import OnFailure, Source, Topology
 
-__all__ = ["StreamFailures", "check_failures"]
 
 log = logging.getLogger(logger_name(__name__))
 

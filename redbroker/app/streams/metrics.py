@@ -8,8 +8,6 @@ from typing import Any
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 
-__all__ = ["stream_metrics"]
-
 OPERATIONS = {
     "records": "Records that an operation has processed.",
     "late": "Records that were too late for a window.",

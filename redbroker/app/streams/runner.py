@@ -49,7 +49,6 @@ from redbroker.streams.values.serdes import SchemaSerde
 if TYPE_CHECKING:
     from redbroker.app.config import StreamsConfig
 
-__all__ = ["StreamRunner"]
 
 log = logging.getLogger(logger_name(__name__))
 

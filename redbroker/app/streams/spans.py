@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
     from redbroker.streams.tasks.inputs import Run
 
-__all__ = ["StreamSpans"]
 
 LINKS_MAX = 128
 """OpenTelemetry's default limit."""

@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from redbroker.app.topics.declared import DeclaredTopic
     from redbroker.engine import Engine
 
-__all__ = ["create_joined", "has_earlier_version", "prepare"]
-
 
 async def create_joined(engine: Engine, topology: Topology, declared: Mapping[str, DeclaredTopic]) -> None:
     """Create missing topics without `partitions=` with as many partitions as the topics that they are joined with.

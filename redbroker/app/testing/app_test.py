@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from redbroker.engine.memory.server import MemoryServer
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["AppTest"]
 
 SETTLE_S = 10.0
 STEP_S = 1.0

@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from redbroker.client.clock import ManualClock
     from redbroker.client.types import ConsumerRecord, Sent
 
-__all__ = ["BlockingAppTest"]
 
 T = TypeVar("T")
 

@@ -11,8 +11,6 @@ if TYPE_CHECKING:
     from redbroker.schemas.registry import Registry
     from redbroker.settings.config import Settings
 
-__all__ = ["AppSchemas"]
-
 
 class Registered(Protocol):
     """The part of `TopicSchema` that this module uses."""

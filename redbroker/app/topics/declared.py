@@ -8,8 +8,6 @@ from typing import Any, Protocol
 from redbroker.client.types import ConsumerRecord
 from redbroker.settings.kafka_configs.values import ConfigValue
 
-__all__ = ["DeclaredTopic", "TopicReader"]
-
 
 class DeclaredTopic(Protocol):
     """A topic as the app declares it: `TypedTopic`."""

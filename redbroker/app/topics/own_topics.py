@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.metadata.topics import Topics
 
-__all__ = ["FOR_WORK", "complete", "complete_for_work", "for_dead_letters"]
 
 log = logging.getLogger(logger_name(__name__))
 

@@ -15,8 +15,6 @@ from pydantic import BaseModel, TypeAdapter
 from redbroker.schemas.declared import Declared
 from redbroker.schemas.named import Named, NamedFields, named
 
-__all__ = ["ClassNames", "with_names"]
-
 
 class ClassNames:
     """Converts plain values with names to a type."""

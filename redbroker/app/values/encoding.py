@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from redbroker.app.values.topic_schema import TopicSchema
     from redbroker.schemas.schema import Schema
 
-__all__ = ["BY_TYPE", "Encoding", "as_bytes", "cached_serializer", "encode_parts", "serdes_of", "undeclared_serdes"]
-
 
 class Encoding(NamedTuple):
     """What a topic declares for its keys, or for its values, instead of the encoding of their type."""

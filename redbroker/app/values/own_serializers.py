@@ -10,8 +10,6 @@ from typing import Any
 from redbroker.client.serializers import BYTES, serializer_for
 from redbroker.streams.values.serdes import OwnSerde, Serde
 
-__all__ = ["in_state", "own_serdes"]
-
 
 def own_serdes(
     part: str, kind: Any, serializer: Callable[[Any], bytes | None] | None, deserializer: Callable[[bytes], Any] | None

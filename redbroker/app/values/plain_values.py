@@ -20,8 +20,6 @@ from redbroker.schemas.declared import Declared
 from redbroker.schemas.named import Named, like, named
 from redbroker.streams.values.serdes import Serde
 
-__all__ = ["Converter", "converter_for", "in_state_as_json"]
-
 SIMPLE = frozenset((str, int, float, bool, bytes, type(None)))
 MARK = "\ud800"
 """A key that no record has: UTF-8 cannot encode it."""

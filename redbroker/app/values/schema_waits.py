@@ -8,8 +8,6 @@ import time
 from collections.abc import Iterator
 from contextvars import ContextVar
 
-__all__ = ["WAITS", "SchemaWaits", "waiting"]
-
 LONG_S = 1.0
 
 

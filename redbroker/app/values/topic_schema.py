@@ -39,8 +39,6 @@ from redbroker.schemas.schema import Reader, Schema
 from redbroker.streams.values.serdes import SchemaSerde, Serde
 from redbroker.wire.schema_ids import head_of, with_id
 
-__all__ = ["TopicSchema"]
-
 log = logging.getLogger(logger_name(__name__))
 
 PAUSE_S, PAUSE_S_MAX = 0.1, 5.0

@@ -21,8 +21,6 @@ from typing import Annotated, Any, NewType, Union, get_args, get_origin
 from pydantic import BaseModel
 from typing_extensions import is_protocol, is_typeddict
 
-__all__ = ["check_value_type"]
-
 PROMOTED = {(int, float), (int, complex), (float, complex)}
 """Type checkers accept the first for the second."""
 

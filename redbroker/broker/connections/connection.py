@@ -31,8 +31,6 @@ from redbroker.broker.session import CloseConnection, Session
 from redbroker.broker.state.connection_state import ConnectionState
 from redbroker.broker.state.frame_budget import FRAME_OVERHEAD_BYTES, FrameBudget
 
-__all__ = ["ClientConnection"]
-
 OBJECTS_FACTOR = 32
 """A large request without records counts as this many times its size, because its objects need more memory."""
 REPEATED_AT_ONCE = 64

@@ -18,8 +18,6 @@ import ctypes
 
 from redbroker.wire.frame import SIZE
 
-__all__ = ["SCRATCH_BYTES", "Frame", "FrameReader"]
-
 SCRATCH_BYTES = 262_144
 FIRST_BYTES = 16_384
 """The first buffer of an incomplete frame. Smaller frames get a buffer of their size."""

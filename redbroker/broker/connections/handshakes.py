@@ -25,7 +25,6 @@ from redbroker.security.holders import Holders
 if TYPE_CHECKING:
     from redbroker.metrics import Metrics
 
-__all__ = ["Handshakes"]
 
 log = logging.getLogger("redbroker.broker.handshakes")
 

@@ -6,8 +6,6 @@ import resource
 import sys
 from contextlib import suppress
 
-__all__ = ["clients_possible"]
-
 OTHER_FILES = 128
 """Connections to Redis and of the HTTP port, certificates and logs: without them, a worker cannot serve any client. Up
 to half of these files are also for clients that log in while the worker is full (places.py)."""

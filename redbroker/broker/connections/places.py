@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from redbroker.metrics import Metrics
     from redbroker.settings.config import Settings
 
-__all__ = ["Client", "Places"]
 
 log = logging.getLogger("redbroker.broker.places")
 

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from redbroker.broker.listeners import Listener
     from redbroker.settings.config import Settings
 
-__all__ = ["Certificates"]
 
 log = logging.getLogger("redbroker.broker.tls")
 

@@ -18,8 +18,6 @@ from typing import Any, cast
 
 from redbroker.broker.connections.handshakes import Handshakes
 
-__all__ = ["CHUNK_BYTES", "TlsTransport"]
-
 CHUNK_BYTES = 65_536
 RECORD_BYTES = 16_384
 """The largest TLS record (RFC 8446, section 5.1). OpenSSL encrypts one per call."""

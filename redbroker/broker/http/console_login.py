@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.security import Security
     from redbroker.settings.config import Settings
 
-__all__ = ["ConsoleLogin"]
 
 LOGIN = "/login"
 """Requires a login, also where anonymous visitors are accepted. `/login?not=alice` requires another user than alice."""

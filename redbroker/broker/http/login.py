@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from redbroker.broker.audit import Audit
     from redbroker.settings.config import Settings
 
-__all__ = ["PROBES", "HttpLogin"]
 
 T = TypeVar("T")
 log = logging.getLogger("redbroker.broker.http_login")

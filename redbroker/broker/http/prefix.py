@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-__all__ = ["Prefixed", "path_of", "prefix_of", "with_prefix"]
 
 FORM = re.compile(rb"(/[A-Za-z0-9._~-]+)+")
 LINK = re.compile(r'( (?:href|src|action|hx-get|hx-post|data-url)=")/')

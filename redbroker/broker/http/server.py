@@ -44,7 +44,6 @@ if TYPE_CHECKING:
 
     from redbroker.broker.request_context import Broker
 
-__all__ = ["HttpServer", "Uvicorn"]
 
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 CONNECTION_S_MAX = 30

@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-__all__ = ["is_browser", "no_console"]
 
 NO_CONSOLE = (
     "The console is off on this port. With --workers, only the first worker has it, on the lowest HTTP port."

@@ -11,8 +11,6 @@ from redbroker.security.principals import NoPrincipalError, PrincipalRules, subj
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
-__all__ = ["ClientCertificates"]
-
 
 class ClientCertificates:
     """Maps certificates to principals. Raises `SettingsError` if `tls_principal_mapping_rules` has a wrong rule."""

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.security import Security
     from redbroker.settings.config import Settings
 
-__all__ = ["Login", "Logins"]
 
 HANDSHAKE, API_VERSIONS, AUTHENTICATE = 17, 18, 36
 FRAME_BYTES_MAX = 524_288

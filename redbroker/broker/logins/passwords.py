@@ -28,8 +28,6 @@ import anyio.to_thread
 
 from redbroker.security.addresses import machine_of
 
-__all__ = ["FAILURE_S", "PasswordChecks"]
-
 FAILURE_S = 0.1
 """Every failed login takes this long, so that its time does not show the reason. Kafka waits as long."""
 REMEMBERED_MAX = 10_000

@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.machines.quorum.report import QuorumReport
 
-__all__ = ["Exporter"]
 
 log = logging.getLogger("redbroker.broker.exporter")
 

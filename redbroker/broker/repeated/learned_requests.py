@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from redbroker.broker.session import Session
     from redbroker.broker.state.append_order import AppendOrder
 
-__all__ = ["LearnedRequests", "Repetition"]
 
 PRODUCES_MAX = 8
 """How many different Produce requests it remembers: a producer sends one per partition."""

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topics import Topics
     from redbroker.security.rights import Right
 
-__all__ = ["UNKNOWN", "find_topics", "known_topic", "outdated", "with_partition"]
 
 UNKNOWN = (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID)
 

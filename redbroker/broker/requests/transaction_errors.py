@@ -5,8 +5,6 @@ from __future__ import annotations
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.errors import coordinator_error
 
-__all__ = ["FENCED_SINCE", "transaction_error"]
-
 FENCED_SINCE = {"InitProducerId": 4, "AddPartitionsToTxn": 2, "AddOffsetsToTxn": 2, "EndTxn": 2}
 """The first version of each API whose clients know PRODUCER_FENCED. Other APIs never return it (KIP-588)."""
 

@@ -13,8 +13,6 @@ from redbroker.engine.transactions.writes import OUTDATED
 from redbroker.machines.transaction import ProducerEpoch
 from redbroker.security.rights import Right
 
-__all__ = ["append_again", "enter_transaction"]
-
 ADDS_SINCE = 12
 ABORTABLE_SINCE = 11
 WAITS = frozenset({ErrorCode.CONCURRENT_TRANSACTIONS, ErrorCode.COORDINATOR_NOT_AVAILABLE, *STORAGE_ERRORS})

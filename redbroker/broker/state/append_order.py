@@ -13,8 +13,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-__all__ = ["AppendOrder", "Place"]
-
 Place = asyncio.Future[None]
 
 

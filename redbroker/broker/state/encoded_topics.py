@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-__all__ = ["EncodedTopics"]
-
 NBYTES_MAX = 16 << 20
 """About 500,000 partitions."""
 ENTRY_BYTES = 500

@@ -24,8 +24,6 @@ from uuid import UUID
 
 from redbroker.base.errors import ErrorCode
 
-__all__ = ["FetchContext", "FetchSessions", "WantedPartition"]
-
 NO_SESSION = 0
 FULL, NONE = 0, -1  # session epochs with a special meaning
 EPOCH_MAX = 2**31 - 1

@@ -6,8 +6,6 @@ from collections import Counter
 from collections.abc import Collection
 from typing import Protocol
 
-__all__ = ["FRAME_OVERHEAD_BYTES", "FrameBudget", "Receiver"]
-
 FRAME_OVERHEAD_BYTES = 100
 """The memory that a frame needs besides its bytes."""
 

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["UNKNOWN", "LeaderEpochs", "check_leader_epoch"]
 
 UNKNOWN = -1
 MAX_AGE_S = 1.0

@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import StoredBatch
     from redbroker.engine.log.reading import AbortedTransaction
 
-__all__ = ["hide_aborted"]
-
 
 def hide_aborted(batches: Sequence[StoredBatch], aborted: Sequence[AbortedTransaction]) -> list[StoredBatch]:
     """The batches of one read, with those of aborted transactions emptied. `aborted` is sorted by first offset.

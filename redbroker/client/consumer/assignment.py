@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.fetch_buffer import FetchBuffer
     from redbroker.engine.metadata.topics import Topics
 
-__all__ = ["Assignment"]
 
 log = logging.getLogger(__name__)
 

@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["IN_TRANSACTION", "Commits", "Offsets"]
 
 log = logging.getLogger(__name__)
 

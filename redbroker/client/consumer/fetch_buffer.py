@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.partition_state import PartitionState
     from redbroker.engine.log.log import StoredBatch
 
-__all__ = ["FetchBuffer", "decode"]
 
 log = logging.getLogger(__name__)
 

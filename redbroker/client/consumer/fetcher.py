@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.groups.offsets import Committed
 
-__all__ = ["Fetcher"]
 
 log = logging.getLogger(__name__)
 

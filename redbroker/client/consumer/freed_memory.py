@@ -10,8 +10,6 @@ So this module allocates and frees one large block, without writing to it.
 
 from __future__ import annotations
 
-__all__ = ["keep_freed_memory"]
-
 NBYTES_MAX = 31 * 1024 * 1024
 """With its header, the block must be smaller than 32 MiB."""
 

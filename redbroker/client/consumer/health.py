@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.membership import Membership
     from redbroker.client.consumer.partition_state import PartitionState
 
-__all__ = ["Health", "health_of"]
-
 
 class Health(NamedTuple):
     """The result of `Consumer.health()`. Lags count the records that could be read at the last read.

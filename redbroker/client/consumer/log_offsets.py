@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import Bounds
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["bounds", "offsets_for_times"]
 
 T = TypeVar("T")
 

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.config import ConsumerConfig
     from redbroker.engine import Engine
 
-__all__ = ["Membership"]
 
 log = logging.getLogger(__name__)
 

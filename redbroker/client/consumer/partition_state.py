@@ -22,9 +22,6 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import Bounds, ReadResult, StoredBatch
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = [
-    "DEFAULT", "EARLIEST", "LATEST", "UNKNOWN", "LogTruncatedError", "PartitionState", "end_of", "not_assigned",
-]  # fmt: skip
 
 UNKNOWN = -1
 """The position if it has to be looked up, and the committed offset if it is not certain."""

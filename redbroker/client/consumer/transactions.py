@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.config import ConsumerConfig
     from redbroker.client.producer.producer import Producer
 
-__all__ = ["LOST", "MemberTransactions"]
 
 log = logging.getLogger(__name__)
 

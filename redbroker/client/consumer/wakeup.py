@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-__all__ = ["Wakeup"]
-
 
 class Wakeup:
     """Waits for a coroutine, or until `wake` is called. A `wake` before the wait ends the next wait immediately."""

@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.fetch_buffer import FetchBuffer
     from redbroker.client.consumer.partition_state import PartitionState
 
-__all__ = ["Work", "WorkLoop", "WorkSource"]
 
 log = logging.getLogger(__name__)
 

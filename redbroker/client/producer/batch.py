@@ -21,8 +21,6 @@ from redbroker.wire.records import TRANSACTIONAL, with_append_time
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["Batch"]
-
 
 class Batch:
     """One batch of one partition.

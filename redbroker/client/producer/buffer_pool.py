@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from redbroker.client.producer.batch import Batch
     from redbroker.client.producer.delivery import Delivery
 
-__all__ = ["BufferPool", "Reservation"]
 
 NS_PER_MS = 1_000_000
 

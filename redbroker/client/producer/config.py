@@ -10,8 +10,6 @@ from pydantic import Field, field_validator
 from redbroker.client.config import ClientConfig
 from redbroker.client.types import Partitioner
 
-__all__ = ["ProducerConfig"]
-
 ACKS: dict[Any, int] = {"all": -1, "-1": -1, -1: -1, "1": 1, 1: 1, "0": 0, 0: 0}
 
 

@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["PartitionQueue", "ProducerState"]
 
 log = logging.getLogger(__name__)
 

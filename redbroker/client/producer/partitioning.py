@@ -18,7 +18,6 @@ from redbroker.wire.partitioner import partition_of
 if TYPE_CHECKING:
     from redbroker.client.producer.partition_queue import PartitionQueue
 
-__all__ = ["STICK_BYTES", "next_sticky", "partition_of_key"]
 
 STICK_BYTES = 16 * 1024
 """Kafka's default `batch.size`, after which its own producer changes the partition."""

@@ -24,7 +24,6 @@ from redbroker.wire.records import HEADER_BYTES
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["KnownTopics", "TopicQueues"]
 
 RETRY_PAUSE_S = 0.1
 LOOK_UP_MS_MIN = 1_000

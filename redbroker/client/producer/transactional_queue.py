@@ -25,7 +25,6 @@ from redbroker.machines.transaction import ProducerEpoch
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["TransactionState", "TransactionalQueue"]
 
 NO_PRODUCER = ProducerEpoch(-1, -1)
 

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from redbroker.client.producer.partition_queue import ProducerState
     from redbroker.engine.groups.offsets import Commit
 
-__all__ = ["Encode", "EncodedRecord", "GroupOffsets", "Transaction", "TransactionalSessions"]
 
 log = logging.getLogger(__name__)
 

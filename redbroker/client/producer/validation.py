@@ -18,7 +18,6 @@ from redbroker.wire.validation import too_large
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["RECORD_BYTES", "check_record", "encode_record", "headers_nbytes", "is_timestamp"]
 
 RECORD_BYTES = 33
 """The most that a record takes besides its key, value and headers: see `wire.record_set`."""

@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from redbroker.console.hosting.proxy import Proxy
     from redbroker.settings.config import Settings
 
-__all__ = ["PORT", "behind_http_port", "on_own_port"]
 
 HOST = "127.0.0.1"
 PORT = 9644

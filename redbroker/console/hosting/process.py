@@ -25,7 +25,6 @@ from redbroker.base.timeouts import timeout
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
-__all__ = ["ConsoleProcess"]
 
 log = logging.getLogger(logger_name(__name__))
 

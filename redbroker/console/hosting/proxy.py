@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from starlette.responses import Response
     from starlette.types import Message, Receive, Scope, Send
 
-__all__ = ["Proxy"]
 
 READ_BYTES = 65_536
 BODY_BYTES_MAX = 4 << 20

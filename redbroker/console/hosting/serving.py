@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
     from redbroker.settings.config import Settings
 
-__all__ = ["serve"]
 
 OPEN_S = 10.0
 """How long a request waits until the storage is open."""

@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-__all__ = ["routes", "rows_of"]
 
 KINDS = {kind_name(right.resource_type): right.resource_type for right in Right}
 OPERATIONS = [word_of(each) for each in sorted({Operation.ALL, *(right.operation for right in Right)})]

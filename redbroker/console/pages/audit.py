@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 
     from redbroker.engine import Engine
 
-__all__ = ["routes"]
 
 ROWS_MAX = 50
 EVENTS = {

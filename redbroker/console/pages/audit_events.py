@@ -13,8 +13,6 @@ from redbroker.console.access import Right
 from redbroker.engine.audit.stored_audit import VALUE_CHARACTERS_MAX
 from redbroker.security.acls import CLUSTER_NAME
 
-__all__ = ["Sentence", "for_operator", "for_team", "groups_of", "has_name", "sentence_of", "topics_of", "users_of"]
-
 Fields = Mapping[str, str]
 
 KINDS = {"topic": "topic", "queue": "topic", "group": "group", "application": "group"}

@@ -19,9 +19,6 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
 
-__all__ = ["routes"]
-
-
 async def lag(request: Request) -> Response:
     """`/charts/lag?group=…`: [times, records, seconds]."""
     group = request.query_params.get("group", "")

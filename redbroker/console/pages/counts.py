@@ -14,7 +14,6 @@ from redbroker.engine.metadata.topic import Topic
 if TYPE_CHECKING:
     from redbroker.console.context import Console
 
-__all__ = ["count_messages"]
 
 WAIT_S = 1.0
 PARTITIONS_MAX = 1_000

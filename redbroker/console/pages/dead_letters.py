@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from redbroker.console.context import Console
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["RECENT_MAX", "RECENT_S", "USUAL_NAME", "letter_page", "offsets_of", "offsets_text", "routes"]
 
 TOPICS_MAX = 100
 TOPICS_AT_ONCE = 100

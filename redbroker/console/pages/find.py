@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-__all__ = ["not_found", "routes"]
 
 SHOWN_MAX = 100
 SIMILAR_MAX = 5

@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.console.access import Visitor
 
-__all__ = ["partition_numbers", "position_of", "routes"]
 
 MEMBERS_MAX = 100
 ROWS_MAX = 300

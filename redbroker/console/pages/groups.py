@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from redbroker.console.access import Visitor
     from redbroker.console.context import Console
 
-__all__ = ["routes", "trend"]
 
 GROUPS_MAX = 100
 """Groups on a page."""

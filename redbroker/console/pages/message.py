@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.wire.records import BatchHeader, Record
 
-__all__ = ["HEADERS_MAX", "Message", "message_at", "place_of", "routes"]
 
 FIND_S = 1.5
 """How long to look for the next message behind a gap."""

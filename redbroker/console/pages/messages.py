@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.wire.records import Record
 
-__all__ = ["routes"]
 
 ROWS = 50
 """Messages per page. A search stops after so many, until the visitor continues it."""

@@ -48,8 +48,6 @@ if TYPE_CHECKING:
     from redbroker.engine.health.status import MasterStatus
 
 
-__all__ = ["routes"]
-
 ROWS = 8
 """Topics, groups and workers that the page lists. The other pages have all."""
 WAIT_S = 1.0

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from redbroker.operations.doctor.findings import Finding
     from redbroker.operations.doctor.quorum_health import Health
 
-__all__ = ["Master", "Problem", "Verdict", "of_checks", "of_cluster", "of_groups", "of_letters", "without_names"]
 
 STOPPED_S = 60.0
 """A group without members is a problem if its oldest unread record has waited for so long."""

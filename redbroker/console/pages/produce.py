@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["routes"]
 
 EMPTY = {"partition": "", "key": "", "key_as": "text", "value": "", "value_as": "text", "headers": ""}
 

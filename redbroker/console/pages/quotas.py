@@ -34,8 +34,6 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-__all__ = ["limits_of", "routes"]
-
 
 async def quotas(request: Request, form: Mapping[str, str] | None = None, error: Exception | None = None) -> Response:
     """`/access/quotas?q=…&page=…`. With `user=…`, the form for a new quota is open, and has this user."""

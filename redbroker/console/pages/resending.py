@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-__all__ = ["routes"]
 
 REQUEST_S = 1.0
 PLACE = re.compile(r"letter-(\d{1,9}):(\d{1,18})")

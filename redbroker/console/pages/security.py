@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from redbroker.console.access import Right
     from redbroker.engine.metadata.security import Security
 
-__all__ = ["ROWS_MAX", "as_field", "security_of", "stored_acls"]
 
 ROWS_MAX = 100
 """Users, ACLs or quotas on one page."""

@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
 
-__all__ = ["routes"]
-
 PARTITIONS_SHOWN = 500
 """Partitions on one page."""
 

@@ -28,9 +28,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-__all__ = ["routes"]
-
-
 async def change(request: Request) -> Response:
     """`/topics/NAME/change`: the forms for all changes. With `?before=…&partition=…`, also a preview of a deletion."""
     topic, cluster, query = await topic_of(request), cluster_of(request), request.query_params

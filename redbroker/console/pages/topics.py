@@ -33,8 +33,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-__all__ = ["routes"]
-
 ROWS_MAX = 100
 """Topics on one page."""
 INTERNAL = re.compile(r"__.*|.*\.retry-\d+|.*[.-](dlq|repartition|changelog)")

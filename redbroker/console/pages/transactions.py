@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     from redbroker.machines.transaction import Transaction
 
-__all__ = ["routes"]
 
 ROWS_MAX = 100
 """Transactions, partitions or groups on one page."""

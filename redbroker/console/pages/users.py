@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-__all__ = ["routes"]
 
 COLUMNS: Mapping[str, Callable[[Any], Any]] = {"name": lambda row: row["name"], "acls": lambda row: row["acls"]}
 

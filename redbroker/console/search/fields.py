@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from redbroker.console.context import Console
     from redbroker.wire.record_set import Record
 
-__all__ = ["field_pattern"]
 
 NAME_CHARS_MAX = 200
 INDEX = re.compile(r"\[(\d*)\*?\]")

@@ -17,8 +17,6 @@ import re2
 from redbroker.base.errors import UsageError
 from redbroker.wire.record_set import Record, to_varint
 
-__all__ = ["CHARS_MAX", "EVERYTHING", "Kind", "Pattern", "pattern"]
-
 Kind = Literal["text", "regex", "key"]
 
 CHARS_MAX = 1_000

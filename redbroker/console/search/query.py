@@ -15,7 +15,6 @@ from redbroker.base.errors import UsageError
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["UNKNOWN", "Query"]
 
 UNKNOWN = -1
 """The next offset of a partition that could not be read yet. Its list begins when it can."""

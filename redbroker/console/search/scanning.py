@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.wire.record_set import Record
 
-__all__ = ["Found", "Page", "Scan"]
 
 WINDOW_BYTES_MIN, WINDOW_BYTES_MAX = 32 << 10, 512 << 10
 """The first and the largest window of a partition. Redis serves no other client while it reads one."""

@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from redbroker.engine.keys import SecurityKeys
     from redbroker.engine.storage import Storage
 
-__all__ = ["DROPPED", "Line", "Part", "StoredAudit"]
 
 log = logging.getLogger(logger_name(__name__))
 

@@ -16,7 +16,6 @@ from redbroker.wire.records import batch_of_payload
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["AutoCompression", "compressed_batch"]
 
 CODEC, LEVEL = "gzip", 1
 SMALL_BYTES = 1_024

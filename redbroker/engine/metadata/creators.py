@@ -23,7 +23,6 @@ from redbroker.engine.storage import parse_hash
 if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
 
-__all__ = ["CREATOR", "Creators", "limit_for"]
 
 T = TypeVar("T")
 log = logging.getLogger(logger_name(__name__))

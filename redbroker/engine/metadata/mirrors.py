@@ -17,7 +17,6 @@ from redbroker.engine.keys import MetaKeys
 if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
 
-__all__ = ["MirrorSigns"]
 
 ALIVE_S = 30
 

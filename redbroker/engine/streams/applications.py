@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.storage import Storage
 
-__all__ = ["Applications"]
 
 ATTEMPTS = 20
 

@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from redbroker.engine.keys import TaskKeys
     from redbroker.engine.storage import Storage
 
-__all__ = ["StoreSize", "delete_state", "store_size"]
 
 SAMPLES = 100
 """Fields of a hash that MEMORY USAGE measures."""

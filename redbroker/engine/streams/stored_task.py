@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.storage import Argument, Storage
 
-__all__ = ["LOST", "Changes", "StateError", "StateReads", "StoredTask", "Taken"]
 
 log = logging.getLogger(__name__)
 

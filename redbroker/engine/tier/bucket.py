@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
     from redbroker.wire.records import Buffer
 
-__all__ = ["Bucket", "MissingObject", "Page"]
 
 log = logging.getLogger(__name__)
 

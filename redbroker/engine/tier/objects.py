@@ -18,8 +18,6 @@ import secrets
 from typing import NamedTuple
 from uuid import UUID
 
-__all__ = ["OWNERS", "LogObject", "meta_path", "partition_path", "topic_path"]
-
 OWNERS = "owners/"
 """One object for each cluster that uses the bucket."""
 NAME = re.compile(r"(\d{16})-(\d{16})-(\d{1,19})(c?)-(\d{1,10})-(\d{1,19})-([0-9a-f]{8})")

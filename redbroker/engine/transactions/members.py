@@ -16,7 +16,6 @@ from redbroker.machines.transaction import ONGOING
 if TYPE_CHECKING:
     from redbroker.engine.transactions.transactions import Transactions
 
-__all__ = ["abort_of_members", "transactional_id_of"]
 
 log = logging.getLogger(__name__)
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 import platform
 import sysconfig
 
-__all__ = ["describe"]
-
 
 def describe(version: str | None = None, options: str | None = None) -> str:
     """Return the version, and for a slow build the command that replaces it.

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.operations.mirror.source import Source
 
-__all__ = ["COPIED", "ConfigCopy"]
 
 INTERVAL_S = 60.0
 AT_ONCE = 50

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from redbroker.operations.mirror.source import Source
     from redbroker.wire.record_set import Record
 
-__all__ = ["CREATED_AGAIN", "TAKEN", "Copies"]
 
 RESUME_S = 3.0
 AT_ONCE = 500

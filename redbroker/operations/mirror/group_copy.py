@@ -18,7 +18,6 @@ from redbroker.engine.groups.offsets import MIRRORED, NO_COMMIT, Commit, field
 if TYPE_CHECKING:
     from redbroker.engine import Engine
 
-__all__ = ["GroupCopy"]
 
 Offsets = Mapping[TopicPartition, int]
 

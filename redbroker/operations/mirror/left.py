@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.operations.mirror.source import Source
 
-__all__ = ["records_left"]
 
 AT_ONCE = 500
 

@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.mirror.source import Source
 
-__all__ = ["Mirror"]
 
 REFRESH_S = 10.0
 BEHIND_S = 1.0

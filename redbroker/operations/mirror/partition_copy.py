@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.wire.record_set import Record
 
-__all__ = ["PartitionCopy", "copied_end", "not_copied"]
 
 PRODUCER_ID = TRANSACTIONAL_FROM - 1
 """MIRROR in lua/lib/producers.lua."""

@@ -17,8 +17,6 @@ from redbroker.base.errors import ErrorCode, KafkaError, UsageError, install_fix
 from redbroker.base.types import TopicPartition, portions, record_name
 from redbroker.wire.record_set import Record
 
-__all__ = ["Source", "Written"]
-
 T = TypeVar("T")
 
 TIMEOUT_S = 10.0

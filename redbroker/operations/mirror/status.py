@@ -15,8 +15,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.operations.mirror.source import Source
 
-__all__ = ["return_group", "status"]
-
 
 async def status(engine: Engine, source: Source) -> dict[str, list[dict[str, Any]]]:
     """The state of each mirrored topic, and of each group that reads one in Kafka.

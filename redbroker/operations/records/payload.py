@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import StoredBatch
     from redbroker.wire.records import BatchHeader
 
-__all__ = ["Payload"]
 
 BLOCK = 500
 """Records that are decoded at once."""

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
     from redbroker.wire.records import Record
 
-__all__ = ["Decoded", "SchemaValues"]
 
 PAUSE_S = 30.0
 """After the registry has failed, no request is sent for this time."""

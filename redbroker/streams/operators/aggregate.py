@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.values.serdes import Serde
 
-__all__ = ["Aggregate"]
-
 
 class Aggregate(Operator):
     """`update(key, value, aggregate)` returns the new aggregate; None deletes it.

@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from redbroker.streams.values.serdes import Serde
 
-__all__ = ["Aggregation"]
-
 
 @dataclass(frozen=True)
 class Aggregation:

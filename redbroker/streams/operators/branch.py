@@ -8,8 +8,6 @@ from typing import Any
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
 
-__all__ = ["Branch"]
-
 
 class Branch(Operator):
     """The next operators get the records that match the first, second, … test, and the last one gets the rest."""

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from redbroker.streams.stores.view import Rows
     from redbroker.streams.values.serdes import Serde
 
-__all__ = ["DelayedLookup"]
 
 DUE_MAX = 1_000
 NUMBER = b"number"

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.values.serdes import Serde
 
-__all__ = ["Expiring"]
 
 NEVER = 1 << 62
 ROWS_MAX = 2_000

@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from redbroker.streams.stores.references import Reference
     from redbroker.streams.stores.view import View
 
-__all__ = ["SUBSCRIPTION", "Referenced", "ResponseSink", "Responses", "response_serde", "subscriber"]
 
 NO_ROW = -1
 """The hash of a row that does not exist."""

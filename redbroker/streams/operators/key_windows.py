@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from redbroker.streams.records import Row
     from redbroker.streams.values.serdes import Serde
 
-__all__ = ["Change", "KeyWindowView", "KeyWindows"]
 
 MANY, KNOWN_MAX = 100, 10
 """So many keys with many windows stay decoded for the next batch."""

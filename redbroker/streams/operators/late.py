@@ -12,8 +12,6 @@ if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.operators.aggregation import Aggregation
 
-__all__ = ["LateRecords"]
-
 
 class LateRecords:
     """Counts late records, and sends them to the topic for them, if there is one."""

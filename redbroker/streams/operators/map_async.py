@@ -10,8 +10,6 @@ from redbroker.streams.functions import cancelled_as_failure
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
 
-__all__ = ["MapAsync"]
-
 
 class MapAsync(Operator):
     """Calls `function` for at most `concurrency` records at once. All have ended before the task commits.

@@ -13,8 +13,6 @@ if TYPE_CHECKING:
     from redbroker.streams.operators.aggregation import Aggregation
     from redbroker.streams.windows import SessionWindows
 
-__all__ = ["Sessions"]
-
 
 class Sessions(KeyWindows):
     """Windows of all records of a key without a longer pause than the gap."""

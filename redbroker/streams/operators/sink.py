@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from redbroker.streams.records import Records
     from redbroker.streams.values.serdes import Serde
 
-__all__ = ["Sink", "SinkByRecord"]
 
 CREATED_MAX = 1_000
 """Topics of a task from which on it creates no others: a function may return a new name for each record."""

@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from redbroker.streams.operators.aggregation import Aggregation
     from redbroker.streams.windows import SlidingWindows
 
-__all__ = ["Sliding"]
-
 
 class Sliding(KeyWindows):
     """Records without a value are skipped."""

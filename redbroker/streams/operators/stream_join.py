@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from redbroker.streams.stores.window_store import Window, WindowStore
     from redbroker.streams.values.serdes import Serde
 
-__all__ = ["StreamJoin"]
 
 DUE_MAX = 1_000
 """Records without a partner that come out before the event loop can do something else."""

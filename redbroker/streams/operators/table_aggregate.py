@@ -22,7 +22,6 @@ from redbroker.streams.values.serdes import Serde
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
 
-__all__ = ["Change", "TableAggregate", "by_group", "change_serde"]
 
 SIZE = struct.Struct(">i")
 

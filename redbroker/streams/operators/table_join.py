@@ -10,8 +10,6 @@ from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
 from redbroker.streams.stores.view import Valued, View
 
-__all__ = ["JoinedView", "RowJoiner", "TableJoin"]
-
 
 class RowJoiner(NamedTuple):
     """Combines the two rows of a key with `function(key, left, right)`.

@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from redbroker.streams.records import Records
     from redbroker.streams.stores.view import Rows
 
-__all__ = ["TableLookup"]
-
 
 class TableLookup(Operator):
     """The method `process` gets the records, and `ignore` the changes of the table.

@@ -12,8 +12,6 @@ if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.values.serdes import Serde
 
-__all__ = ["TableSource"]
-
 
 class TableSource(Operator):
     """Receives records, or the changes of a table that has no store.

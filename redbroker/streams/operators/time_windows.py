@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 Opened = dict[int, tuple["Window", list[int]]]
 
-__all__ = ["FinalTimeWindows", "TimeWindowUpdates"]
 
 RESULTS_MAX = 4_000
 """Final results between two commits."""

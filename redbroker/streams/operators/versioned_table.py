@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.values.serdes import Serde
 
-__all__ = ["VersionedTable", "VersionedView"]
 
 DUE_MAX = 1_000
 

@@ -12,8 +12,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Set
 
-__all__ = ["AHEAD_RECORDS", "Ahead", "size_of"]
-
 AHEAD_RECORDS = 120_000
 """How many records all tasks together can be ahead. Each KiB of their values counts as another one."""
 

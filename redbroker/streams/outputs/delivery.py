@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["SEQUENCES", "Delivery", "TopicMissing"]
 
 log = logging.getLogger(logger_name(__name__))
 

@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import Changes
     from redbroker.streams.records import Headers
 
-__all__ = ["Outputs"]
 
 RECORD_BYTES = 64
 """More than the header fields of a record."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from itertools import islice
 
-__all__ = ["CacheLimit"]
-
 SAMPLE = 50
 FEW = 1_000
 """A store may always keep so many values."""

@@ -17,7 +17,6 @@ from redbroker.streams.stores.store import TIME, Store
 if TYPE_CHECKING:
     from redbroker.streams.stream_time import StreamTime
 
-__all__ = ["History"]
 
 VERSION = struct.Struct(">q?I")
 """Before each version: its time, whether the row exists then, and the size of its value."""

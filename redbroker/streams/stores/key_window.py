@@ -10,8 +10,6 @@ import struct
 from collections.abc import Iterable
 from operator import attrgetter
 
-__all__ = ["END", "NEXT", "START", "KeyWindow", "read_windows", "write_windows"]
-
 NEXT = struct.Struct(">q")
 WINDOW = struct.Struct(">qqq?I")
 """Start, end, time, whether its final result is out, and the size of the aggregate, which follows."""

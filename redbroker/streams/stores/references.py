@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import Changes, StateReads
 
-__all__ = ["Reference", "References"]
 
 Reference = tuple[int, bytes]
 """The hash of a row, and what identifies it. Rows are read in this order."""

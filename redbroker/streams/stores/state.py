@@ -7,8 +7,6 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import Changes
 
-__all__ = ["State"]
-
 
 class State(Protocol):
     """Stores, timers and outputs.

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import Changes, StateReads
 
-__all__ = ["Store"]
 
 TIME = struct.Struct(">q")
 """Operators store each value after its timestamp in ms, as Kafka Streams does."""

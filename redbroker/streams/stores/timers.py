@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import Changes, StateReads
 
-__all__ = ["Timers"]
 
 KNOWN_MAX = 100_000
 FIRST = 1_000

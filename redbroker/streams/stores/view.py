@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from redbroker.streams.records import Records
     from redbroker.streams.values.serdes import Serde
 
-__all__ = ["ChangedView", "Rows", "StoredView", "Valued", "View"]
-
 
 class Valued(NamedTuple):
     """A value, and its time in ms."""

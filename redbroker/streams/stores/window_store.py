@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from redbroker.streams.values.serdes import Serde
     from redbroker.streams.values.windowed_key import WindowedKey
 
-__all__ = ["Window", "WindowStore", "WindowView"]
 
 WINDOWS_MAX = 1_000
 """Windows that stay in memory, besides those in use."""

@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from redbroker.streams.stores.state import State
     from redbroker.streams.stream_time import StreamTime
 
-__all__ = ["Commits", "Position"]
-
 
 class Position(NamedTuple):
     """The next offset of a topic, and the leader epoch of the record before, which shows if a failover has lost it."""

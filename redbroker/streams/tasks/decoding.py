@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from redbroker.streams.stream_time import StreamTime
     from redbroker.streams.tasks.inputs import Run
 
-__all__ = ["decoded", "load_schemas"]
-
 
 async def load_schemas(runs: Sequence[Run]) -> None:
     """Wait for the schemas that `decoded` needs for these records."""

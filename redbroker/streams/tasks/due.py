@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from redbroker.streams.operator import Operator
     from redbroker.streams.records import Records
 
-__all__ = ["DueOneByOne"]
-
 
 class DueOneByOne:
     """Passes results on one by one. `failed`: those that are left out, by their number, with key and error."""

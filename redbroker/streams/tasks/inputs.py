@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from redbroker.streams.stream_time import StreamTime
     from redbroker.streams.topology import Source
 
-__all__ = ["LIVE_MS", "WAITING_MAX", "Input", "Inputs", "Run"]
 
 log = logging.getLogger(logger_name(__name__))
 

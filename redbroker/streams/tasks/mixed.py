@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from redbroker.streams.tasks.inputs import Run
     from redbroker.streams.topology import Node, Subtopology
 
-__all__ = ["Mixed"]
-
 
 class Mixed:
     """The join of a task whose topics have no other operation."""

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from redbroker.streams.tasks.due import DueOneByOne
     from redbroker.streams.topology import Subtopology
 
-__all__ = ["Pipeline"]
 
 Process = Callable[["Records"], Awaitable[None]]
 

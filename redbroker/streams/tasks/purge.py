@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.streams.tasks.task import Task
 
-__all__ = ["delete_before", "purge_regularly"]
 
 log = logging.getLogger(logger_name(__name__))
 

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.streams.tasks.task import Task
 
-__all__ = ["Sizes"]
 
 log = logging.getLogger(logger_name(__name__))
 

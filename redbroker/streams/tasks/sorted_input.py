@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from redbroker.streams.operator import Operator
     from redbroker.streams.topology import Source
 
-__all__ = ["SortedInput"]
 
 Entry = tuple[int, int, "ConsumerRecord"]
 """The place of a record in the order: its time, then its offset. A late record comes at once: it has the time that the

@@ -52,7 +52,6 @@ if TYPE_CHECKING:
     from redbroker.streams.stores.state import State
     from redbroker.streams.topology import Subtopology
 
-__all__ = ["Task"]
 
 PARTS = 8
 """Into so many parts a batch is divided if it has too many results."""

@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from redbroker.streams.tasks.task import Task
     from redbroker.streams.topology import Subtopology
 
-__all__ = ["Upstream"]
 
 log = logging.getLogger(logger_name(__name__))
 

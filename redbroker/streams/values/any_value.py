@@ -22,7 +22,6 @@ from redbroker.wire.schema_ids import with_id, without_id
 if TYPE_CHECKING:
     from redbroker.streams.records import Headers
 
-__all__ = ["ANY", "decode_value", "reads_as_text", "with_content_types", "without_ids"]
 
 TEXT_PLAIN = ("content-type", b"text/plain")
 NOT_TEXT = re.compile(

@@ -30,8 +30,6 @@ from pydantic_core import from_json, to_json
 from redbroker.streams.values.serdes import JSON, TEXT, Serde
 from redbroker.streams.values.windowed_key import TYPE_MARK, WindowedKey, key_of, windowed, without_type
 
-__all__ = ["Types", "partition_key"]
-
 ALWAYS = (bool, int, float, bytes, date, datetime, time, timedelta, Decimal, UUID, set, frozenset, Counter, WindowedKey)
 """Types that every application knows."""
 PLAIN = frozenset((str, int, float, bool, type(None)))

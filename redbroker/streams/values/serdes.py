@@ -12,8 +12,6 @@ from typing import Any, NamedTuple, Protocol, Self
 import orjson
 from pydantic_core import from_json, to_json
 
-__all__ = ["BYTES", "JSON", "TEXT", "OwnSerde", "SchemaSerde", "Serde", "encode_json", "with_text"]
-
 
 class Serde(NamedTuple):
     """Encodes and decodes one kind of value. None stays None."""

@@ -21,8 +21,6 @@ from redbroker.base.earlier_names import logger_name
 from redbroker.base.timeouts import timeout
 from redbroker.client.tracing import context_headers, opentelemetry
 
-__all__ = ["Child", "ProcessDiedError"]
-
 log = logging.getLogger(logger_name(__name__))
 
 START_S = 600.0

@@ -23,8 +23,6 @@ from redbroker.client.blocking import close_all
 from redbroker.client.errors import as_exception
 from redbroker.client.tracing import opentelemetry
 
-__all__ = ["Around", "serve"]
-
 log = logging.getLogger(logger_name(__name__))
 
 Around = Callable[[], AbstractContextManager[Any]]

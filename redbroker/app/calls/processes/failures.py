@@ -16,8 +16,6 @@ from collections.abc import Iterator
 from types import FunctionType, TracebackType
 from typing import Any, NamedTuple
 
-__all__ = ["Failure", "describe", "rebuild"]
-
 BYTES_MAX = 1 << 20
 FRAMES_MAX = 200
 CAUSES_MAX = 10

@@ -14,8 +14,6 @@ from collections.abc import Callable
 from redbroker.app.calls.processes.inherited import flush_output
 from redbroker.base.stop_signals import NEW_PROCESS, ignore_stop_signals
 
-__all__ = ["ending_of", "fork"]
-
 
 def fork(main: Callable[[], None]) -> int:
     """Run `main` in a new process, and return the id of the process. Raises OSError."""

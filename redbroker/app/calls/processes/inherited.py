@@ -19,8 +19,6 @@ from redbroker.base.python_internals import forget_exit_functions, forget_runnin
 from redbroker.client.blocking import BEFORE_FORK
 from redbroker.client.connection import Connection
 
-__all__ = ["flush_output", "leave_app"]
-
 
 def leave_app(own: socket.socket) -> None:
     """Call this first in the template. `own` is the only connection that stays."""

@@ -13,8 +13,6 @@ import asyncio
 import pickle
 from typing import Any, BinaryIO
 
-__all__ = ["Message", "encode", "read", "receive"]
-
 Message = tuple[Any, ...]
 LENGTH_BYTES = 8
 

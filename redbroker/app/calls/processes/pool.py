@@ -10,8 +10,6 @@ from redbroker.app.calls.processes.child import Child
 from redbroker.app.calls.processes.template import Template
 from redbroker.base.background import Tasks
 
-__all__ = ["Processes"]
-
 
 class Processes:
     """At most `most` children, including those that start or end."""

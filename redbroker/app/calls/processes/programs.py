@@ -12,8 +12,6 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 
-__all__ = ["kill_with_programs"]
-
 WAIT_S = 3.0
 """A process that waits for a disk can need longer to end. It runs none of its code any more."""
 PAUSE_S = 0.002

@@ -12,8 +12,6 @@ from typing import Any
 
 from redbroker.app.calls.processes.messages import encode
 
-__all__ = ["Progress"]
-
 PAUSE_S = 0.05
 
 

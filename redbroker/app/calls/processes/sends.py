@@ -15,7 +15,6 @@ from redbroker.app.sending.handler_call import CURRENT, HandlerCall
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
 
-__all__ = ["child_sends"]
 
 T = TypeVar("T")
 

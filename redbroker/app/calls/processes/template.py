@@ -16,8 +16,6 @@ from redbroker.app.calls.processes.forking import ending_of, fork
 from redbroker.app.calls.processes.template_loop import TemplateLoop
 from redbroker.base.background import shielded, stop
 
-__all__ = ["Template", "TemplateError"]
-
 END_S = 5.0
 PAUSE_S = 0.002
 

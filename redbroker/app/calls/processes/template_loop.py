@@ -24,8 +24,6 @@ from redbroker.app.calls.processes.forking import fork
 from redbroker.app.calls.processes.inherited import leave_app
 from redbroker.app.calls.processes.programs import kill_with_programs
 
-__all__ = ["TemplateLoop"]
-
 LOOK_S = 0.25
 """How often the template checks that the app lives. Another fork of the app can keep `control` open."""
 PR_SET_CHILD_SUBREAPER = 36

@@ -23,8 +23,6 @@ from redbroker.app.hosting.probes.server import Response
 from redbroker.app.hosting.probes.state import Watch
 from redbroker.base.background import shielded
 
-__all__ = ["Routes"]
-
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 SHARED_S = 0.5
 """Scrapes within this time get the same response, so that many of them cost the app no more than one."""

@@ -24,8 +24,6 @@ from redbroker.base.earlier_names import logger_name
 from redbroker.base.timeouts import timeout
 from redbroker.settings.config import SettingsError
 
-__all__ = ["HttpThread", "Response"]
-
 log = logging.getLogger(logger_name(__name__))
 
 CONNECTION_S_MAX = 10.0

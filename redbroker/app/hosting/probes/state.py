@@ -11,8 +11,6 @@ from typing import Any, NamedTuple
 
 from redbroker.app.hosting.host import Host
 
-__all__ = ["State", "Watch"]
-
 LOOK_S = 1.0
 STARTING_LOOK_S = 0.05
 LATE_S = 3.0

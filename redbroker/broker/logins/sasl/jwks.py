@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
     from jwt.algorithms import AllowedPublicKeys
 
-__all__ = ["KeySet", "KeysUnavailable", "ServerUnavailable", "download", "read_file"]
 
 log = logging.getLogger("redbroker.broker.sasl.jwks")
 

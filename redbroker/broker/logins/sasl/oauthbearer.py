@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from redbroker.settings.config import Settings
 
-__all__ = ["OAuthBearer"]
 
 log = logging.getLogger("redbroker.broker.sasl.oauthbearer")
 

@@ -12,7 +12,6 @@ from redbroker.security.users import Forms, field_of, find, first_mechanism
 if TYPE_CHECKING:
     from redbroker.engine.metadata.security import Security
 
-__all__ = ["Plain"]
 
 THREADS = 2
 MESSAGE_BYTES_MAX = 8_192

@@ -13,8 +13,6 @@ if TYPE_CHECKING:
 
     from redbroker.engine.metadata.security import Security
 
-__all__ = ["Scram"]
-
 
 class Scram(SaslMechanism):
     """One of the two mechanisms."""
