@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import re
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from types import TracebackType
@@ -282,12 +283,16 @@ class Admin:
 
     @contextlib.asynccontextmanager
     async def _asking(self) -> AsyncIterator[OverRedis]:
-        """The cluster with its present topics."""
+        """The cluster with its present topics. Errors get the words for programs, instead of those for commands."""
         await self._open.reload_topics()
         try:
             yield self._open
         except RefusedError as error:
             raise KafkaError(ErrorCode.POLICY_VIOLATION, f"{error}. To do it all the same, pass force=True.") from None
+        except KafkaError as error:
+            if missing := re.fullmatch(r"there (is no .*?)(; `redbroker \w+ list`.*)?", error.message, re.DOTALL):
+                raise KafkaError(error.code, f"There {missing[1]}{'.' if missing[2] else ''}") from None
+            raise
 
 
 def _by_partition(offsets: Mapping[TopicPartition, Place]) -> dict[TopicPartition, Place]:

@@ -32,7 +32,6 @@ from redbroker.broker.api import (
 from redbroker.broker.api import consumer_group_heartbeat as heartbeat
 from redbroker.broker.authorizer import (
     CLUSTER_NAME,
-    ERRORS,
     REMEMBERED_MAX,
     AclAuthorizer,
     Authorizer,
@@ -49,6 +48,7 @@ from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.machines.streams.heartbeat import StreamsHeartbeat
 from redbroker.machines.streams.topology import Subtopology, Topology
 from redbroker.security.acls import AclBinding, PatternType, Permission
+from redbroker.security.rights import ERRORS
 from redbroker.settings.config import Settings
 from tests.support.memberships import Membership, joined
 from tests.support.raw import RawEngine

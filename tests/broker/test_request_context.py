@@ -126,7 +126,7 @@ async def test_every_change_has_a_line(alice: Alice) -> None:
     await engine.groups.share_heartbeat("jobs", ShareHeartbeat("m", 0, topics=("orders",)))
     await engine.groups.share_heartbeat("jobs", ShareHeartbeat("m", -1))
     starts = [{"topic_name": "orders", "partitions": [{"partition_index": 1, "start_offset": 0}]}]
-    assert await alice("AlterShareGroupOffsets", group_id="jobs", topics=starts) == "move offsets jobs orders:1=0"
+    assert await alice("AlterShareGroupOffsets", group_id="jobs", topics=starts) == "move offsets jobs 1 orders:1=0"
     topics = [{"topic_name": "orders"}]
     assert await alice("DeleteShareGroupOffsets", group_id="jobs", topics=topics) == "delete offsets jobs orders"
     assert await alice("DeleteGroups", groups_names=["jobs", "missing"], fails=True) == "delete group jobs"

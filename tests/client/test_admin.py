@@ -49,7 +49,7 @@ async def test_a_topic_is_created_changed_trimmed_and_deleted(valkey: Server) ->
 async def test_errors_for_unknown_names_suggest_similar_ones(valkey: Server) -> None:
     async with Admin(valkey.unix_url) as admin:
         await admin.create_topic("orders", 1)
-        with pytest.raises(KafkaError, match="there is no topic order; did you mean orders"):
+        with pytest.raises(KafkaError, match="There is no topic order; did you mean orders"):
             await admin.delete_topic("order")
         with pytest.raises(KafkaError, match="orders has partitions 0 to 0, not 1"):
             await admin.trim({TopicPartition("orders", 1): 0})
@@ -61,7 +61,7 @@ async def test_errors_for_unknown_names_suggest_similar_ones(valkey: Server) -> 
             await admin.create_topic("orders", configs={"retention.ms": "soon"}, if_not_exists=True)
         with raises_code(ErrorCode.INVALID_CONFIG):
             await admin.alter_configs("orders", {"retention.mss": "1"})
-        with pytest.raises(KafkaError, match="there is no group billing; `redbroker group list` shows"):
+        with pytest.raises(KafkaError, match=r"There is no group billing\."):
             await admin.describe_group("billing")
         with raises_code(ErrorCode.GROUP_ID_NOT_FOUND):
             await admin.delete_group("billing")
@@ -81,7 +81,7 @@ async def test_the_offsets_of_a_group_are_read_changed_and_deleted(valkey: Serve
         assert [each.name for each in await admin.list_groups()] == ["billing"]
         assert await admin.seek("billing", {zero: "start"}) == {zero: 0}
         assert (await admin.describe_group("billing")).lag_records == 5
-        with pytest.raises(KafkaError, match="there is no group biling; did you mean billing"):
+        with pytest.raises(KafkaError, match="There is no group biling; did you mean billing"):
             await admin.describe_group("biling")
         await admin.delete_group("billing")
         assert await admin.list_groups() == []

@@ -24,7 +24,7 @@ def test_values_of_auto_offset_reset(policy: str, ago_ms: int | None) -> None:
 
 
 @pytest.mark.parametrize(
-    "policy", ["", "oldest", "by_duration", "by_duration:", "by_duration:1h", "by_duration:3600", "by_duration:P",
+    "policy", ["", "oldest", "by_duration", "by_duration:", "by_duration:1x", "by_duration:3600", "by_duration:P",
                "by_duration:-PT1H", "by_duration:PT-1H", "by_duration:01:00:00", "By_Duration:PT1H"],
 )  # fmt: skip
 def test_other_values_of_auto_offset_reset_are_rejected(policy: str) -> None:
