@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import orjson
 
 from redbroker import RedBroker
-from redbroker.app.testing.app_test import AppTest
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Read
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.apps import instance_of
 from tests.support.waiting import until
+
+if TYPE_CHECKING:  # clients of earlier versions import this module
+    from redbroker.app.testing.app_test import AppTest
 
 
 async def send_together(t: AppTest, topic: str, records: Sequence[tuple[str | None, Any, int]]) -> None:
