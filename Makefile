@@ -35,7 +35,7 @@ LOWEST := $(addprefix tests/, \
 	app/jobs/test_local_times.py console/test_app.py console/hosting/test_process.py console/hosting/test_proxy.py \
 	engine/redis/test_credentials.py engine/redis/test_embedded.py engine/redis/test_exposure.py \
 	engine/redis/test_storage.py engine/tier/test_bucket.py operations/mirror/test_mirror.py \
-	operations/test_schema_values.py schemas)
+	operations/records/test_schema_values.py schemas)
 
 lowest: .venv/.lowest ## run a part of the tests with the lowest version of each dependency; ARGS=tests: all of them
 	@.venv/lowest/bin/python -m pytest -n 4 --dist worksteal $(or $(ARGS),$(LOWEST))
