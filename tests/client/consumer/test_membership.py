@@ -330,22 +330,31 @@ async def test_a_killed_static_member_joins_again_after_its_session_expired(
     assert caplog.text.count("another member has the group_instance_id 'pod-0'") == 1
 
 
-async def test_a_static_member_is_fenced_if_another_one_takes_its_instance_id(valkey: Server) -> None:
-    # Its next heartbeat must come after both requests below. Between them, the instance ID is free to join again.
-    async with Connection(valkey.unix_url, group_consumer_heartbeat_interval_ms=2_000) as connection:
+async def test_a_static_member_is_fenced_if_another_one_takes_its_instance_id(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Connection(valkey.unix_url, group_consumer_heartbeat_interval_ms=100) as connection:
         await orders(connection)
-        listener, groups = RecordingListener(), connection.engine.groups
+        listener, groups, turn = RecordingListener(), connection.engine.groups, asyncio.Lock()
+        heartbeat = groups.consumer_heartbeat
+
+        async def in_turn(group: str, request: ConsumerHeartbeat):
+            async with turn:
+                return await heartbeat(group, request)
+
+        monkeypatch.setattr(groups, "consumer_heartbeat", in_turn)
         async with static(connection, "pod-0") as fenced:
             fenced.subscribe(["orders"], listener=listener)
             await until(lambda: fenced.health().state == "joined")
             assert fenced.membership is not None
-            await groups.handle("billing", ConsumerHeartbeat(fenced.membership.member_id, LEAVE_STATIC, "pod-0"))
-            await groups.handle(
-                "billing",
-                ConsumerHeartbeat(
-                    "another", 0, "pod-0", rebalance_timeout_ms=1_000, topics=("orders",), owned=NONE,
-                ),
-            )  # fmt: skip
+            async with turn:  # between the two requests, a heartbeat would find the instance ID free to join again
+                await groups.handle("billing", ConsumerHeartbeat(fenced.membership.member_id, LEAVE_STATIC, "pod-0"))
+                await groups.handle(
+                    "billing",
+                    ConsumerHeartbeat(
+                        "another", 0, "pod-0", rebalance_timeout_ms=1_000, topics=("orders",), owned=NONE,
+                    ),
+                )  # fmt: skip
             with raises_code(ErrorCode.FENCED_INSTANCE_ID, match="another"):
                 await fenced.getmany(timeout_ms=20_000)
             assert not fenced.assignment()
