@@ -32,7 +32,7 @@ LOWEST := $(addprefix tests/, \
 	wire/test_compression.py wire/test_records.py broker/http broker/logins/sasl broker/connections/test_tls.py \
 	cli/test_completion.py cli/test_habits.py cli/test_json_records.py cli/test_output.py cli/test_worker.py \
 	client/test_config.py client/test_serializers.py app/hosting/test_metrics.py app/testing/test_app_test.py \
-	app/jobs/test_local_times.py console/test_app.py console/hosting/test_process.py console/hosting/test_proxy.py \
+	jobs/test_local_times.py console/test_app.py console/hosting/test_process.py console/hosting/test_proxy.py \
 	engine/redis/test_credentials.py engine/redis/test_embedded.py engine/redis/test_exposure.py \
 	engine/redis/test_storage.py engine/tier/test_bucket.py operations/mirror/test_mirror.py \
 	operations/records/test_schema_values.py schemas)
@@ -41,7 +41,7 @@ lowest: .venv/.lowest ## run a part of the tests with the lowest version of each
 	@.venv/lowest/bin/python -m pytest -n 4 --dist worksteal $(or $(ARGS),$(LOWEST))
 
 SDK := $(addprefix tests/, \
-	app client streams schemas examples clients/test_sdk_*.py base/test_background.py base/test_timeouts.py \
+	app client jobs streams schemas examples clients/test_sdk_*.py base/test_background.py base/test_timeouts.py \
 	base/test_python_internals.py test_pytest_plugin.py)
 
 newest: .venv/.newest ## run the tests of the SDK with the newest Python; NEWEST=PATH: if it is not on the PATH

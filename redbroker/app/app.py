@@ -27,7 +27,7 @@ from redbroker.app.declarations.stream_sources import StreamSources
 from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.hosting.host import Host
 from redbroker.app.hosting.run import run
-from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions, level_names
+from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob
 from redbroker.app.retries import Retry
@@ -38,6 +38,7 @@ from redbroker.app.values.encoding import Encoding
 from redbroker.base.durations import Duration, in_ms
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.types import Sent
+from redbroker.jobs.records import level_names
 from redbroker.settings.config import SettingsError
 from redbroker.streams.query import Query
 

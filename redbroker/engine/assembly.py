@@ -150,6 +150,7 @@ async def assemble(
     topics.stretch = changes.stretch = security.stretch = workers.stretch
     pressure.workers = lambda: len(workers.live())
     shares = Shares(storage, log, announcements, settings, durability.copies)
+    shares.is_paused = topics.configs.is_paused
     groups = Groups(storage, announcements, settings, durability, topics, shares)
     lifetime.at_end(groups.close)
     offsets = Offsets(groups, settings, topics)
@@ -163,7 +164,7 @@ async def assemble(
     transaction_maintenance = TransactionMaintenance(transactions, workers, Outages(storage, workers.stretch))
     held_up = HeldUp(log.partitions, offsets, transaction_maintenance, abandoned)
     status = ClusterStatus(storage, settings)
-    janitor = Janitor(storage, log.partitions, topics, workers, settings, pressure)
+    janitor = Janitor(storage, log, shares, topics, workers, settings, pressure)
     log.partitions.tier = relayed = RelayedTier(storage, settings, workers, announcements)
     lifetime.at_end(relayed.close)
     dead_letters = DeadLetters(log, topics)

@@ -82,6 +82,7 @@ Partition: rb:{TOPIC:PARTITION}:…
     shares       hash     share group -> "<next> <records in flight>", see lua/lib/share_ranges.lua
     shares:<GROUP>:held  zset     "<first> <last> <attempts> <due> <owner>": ranges in flight, by the first offset
     shares:<GROUP>:due   zset     the same, by the time from which they can be acquired again
+    shares:<GROUP>:cancelled  zset  offsets that no member acquires
     shares:<GROUP>:free  channel  "0 <time, µs>" when records can be acquired again before their lock ends
 
 
@@ -293,13 +294,14 @@ class PartitionKeys:
 class ShareKeys:
     """The keys of a share group in one partition."""
 
-    __slots__ = ("due", "free", "held")
+    __slots__ = ("cancelled", "due", "free", "held")
 
     def __init__(self, prefix: str, partition: TopicPartition, group: str) -> None:
         stem = f"{prefix}:{{{partition.topic}:{partition.partition}}}:shares:{group}:"
         self.held = f"{stem}held".encode()
         self.due = f"{stem}due".encode()
         self.free = f"{stem}free".encode()
+        self.cancelled = f"{stem}cancelled".encode()
 
 
 class GroupKeys:

@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Any
 from redbroker.admin.groups import snapshot
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports.groups import BACKLOG
-from redbroker.app.jobs.options import level_names
-from redbroker.app.jobs.timetable import times_of
-from redbroker.app.jobs.waiting_jobs import cancel
 from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean
 from redbroker.base.types import portions
 from redbroker.engine.log.log import values
 from redbroker.engine.metadata.configs import dlq_of
+from redbroker.jobs.changes import QueueChanges
+from redbroker.jobs.records import level_names
+from redbroker.jobs.timetable import times_of
 from redbroker.operations.dead_letters.letters import waiting_in
 from redbroker.wire.records import iter_records
 
@@ -93,7 +93,7 @@ async def next_delayed(engine: Engine, name: str) -> list[dict[str, Any]]:
 
 async def cancel_job(engine: Engine, name: str, unique: str) -> bool:
     """Delete a schedule of a queue, or cancel a job that does not run. Returns whether there was one."""
-    if found := await cancel(engine, name, _topics(engine, name), unique):
+    if found := await QueueChanges(engine, name).cancel(unique) == "done":
         await OverRedis(engine).caller.changed("cancel job", queue=name, job=unique)
     return found
 

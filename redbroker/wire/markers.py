@@ -11,6 +11,8 @@ import struct
 from redbroker.wire.record_set import Record, join_records
 from redbroker.wire.records import CONTROL, TRANSACTIONAL, batch_of_payload
 
+__all__ = ["filler_batch", "marker_batch"]
+
 KEY, VALUE = struct.Struct(">hh"), struct.Struct(">hi")
 ABORT, COMMIT = (bytes(join_records([Record(0, 0, KEY.pack(0, kind), VALUE.pack(0, 0))], 0)[0]) for kind in (0, 1))
 
@@ -21,3 +23,8 @@ def marker_batch(producer_id: int, producer_epoch: int, *, commits: bool, now_ms
         COMMIT if commits else ABORT, 1, 0, now_ms, now_ms, producer_id=producer_id, producer_epoch=producer_epoch,
         flags=TRANSACTIONAL | CONTROL,
     )  # fmt: skip
+
+
+def filler_batch(time_ms: int) -> bytes:
+    """A control batch of no producer: it ends no transaction, and consumers move past it."""
+    return batch_of_payload(ABORT, 1, 0, time_ms, time_ms, flags=CONTROL)

@@ -23,13 +23,13 @@ import pytest
 import redbroker
 from redbroker import KafkaError, RedBroker, Retry, SettingsError, TryAgain, hopping, session, sliding, tumbling
 from redbroker.app.jobs.blocking_queue import SendOptions
-from redbroker.app.jobs.job import result_ms
 from redbroker.base.durations import in_ms, in_seconds, time_left_s
 from redbroker.base.timeouts import timeout
 from redbroker.client import blocking, keywords
 from redbroker.client.clock import ManualClock
 from redbroker.client.config import STORAGE_SETTINGS, configure
 from redbroker.engine.shares.results import Results
+from redbroker.jobs.records import result_ms
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from tests.interface.sdk import calls
 from tests.interface.settings import CLIENTS

@@ -16,7 +16,7 @@ import time
 import types
 from typing import Any
 
-PACKAGES = ("app", "broker", "client", "engine", "streams")
+PACKAGES = ("app", "broker", "client", "engine", "jobs", "streams")
 NOT_THESE = ("redbroker.engine.memory", "redbroker.app.testing")
 MODULES = (
     *(

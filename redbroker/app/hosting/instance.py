@@ -168,7 +168,7 @@ class Instance:
         await create_joined(engine, declared.topology, declared.topics)
         await self.topics.create()
         for queue in declared.queues.values():
-            await engine.share_offsets.create(queue.name, queue.options.topics)
+            await queue.create()
         if declared.topology.nodes:
             await prepare(engine, declared.application_id, declared.topology)
 

@@ -12,11 +12,11 @@ import functools
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, TypeVar
 
-from redbroker.app.jobs.awaited_job import cancelled
-from redbroker.app.jobs.job import id_of, result_ms
-from redbroker.app.jobs.repeated import repeated
 from redbroker.base.background import Tasks
 from redbroker.base.errors import KafkaError
+from redbroker.jobs.origin import no_result
+from redbroker.jobs.records import id_of, result_ms
+from redbroker.jobs.repeated import repeated
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
@@ -50,7 +50,7 @@ class Attempt:
         """Returns False if the job was cancelled."""
         begin = functools.partial(
             self._results.begin, self._id, self._queue.name, attempt, lock_ms=self._queue.lock_ms,
-            keep_ms=self._keep_ms, if_cancelled=cancelled(self._id, self._queue.name),
+            keep_ms=self._keep_ms, if_cancelled=no_result(self._id, self._queue.name, "cancelled"),
         )  # fmt: skip
         return await repeated(begin)
 
@@ -100,7 +100,7 @@ class Attempt:
         """Store the result of the job. None: it was cancelled."""
         if fields := self._last_progress:
             await repeated(lambda: self._results.note(self._id, lock_ms=-1, delay_ms=0, **fields))
-        value = result or cancelled(self._id, self._queue.name)
+        value = result or no_result(self._id, self._queue.name, "cancelled")
         store = functools.partial(self._results.store, cancelled=result is None, topic=self._topic)
         await repeated(lambda: store(self._id, value, self._keep_ms))
 

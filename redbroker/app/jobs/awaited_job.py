@@ -9,33 +9,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from redbroker.app.jobs.job import wants_result
-from redbroker.app.jobs.job_results import encode_error
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Read
+from redbroker.jobs.origin import no_result
+from redbroker.jobs.records import wants_result
 from redbroker.wire.records import iter_records
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.engine.shares.delayed import Place
 
+__all__ = ["AwaitedJob"]
 
 GONE = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
-REASONS = {
-    "cancelled": "was cancelled.",
-    "deleted": "has no result: it was deleted, by the retention of its topic or by a command.",
-    "finished": (
-        "has ended, but has no result. Results are kept for an hour. Workers with Kafka's clients store none, and"
-        " `redbroker group reset` skips jobs."
-    ),
-    "unknown": (
-        "has no result, and does not wait any more: it was cancelled, deleted, or has ended more than an hour ago."
-    ),
-    "lost": "has no result: its topic was deleted, or Redis has lost its data.",
-    "unwanted": (
-        "was there already, with the same unique text, and stores no result. Fix: send it with result=True, too."
-    ),
-}
 
 
 class AwaitedJob:
@@ -55,12 +41,12 @@ class AwaitedJob:
                 if self._is_known or await self._stores_result(offset):
                     self._is_known = True
                     return None
-                return encode_error(text(self._place.id, self._queue, "unwanted"))
-            return encode_error(text(self._place.id, self._queue, found))
+                return no_result(self._place.id, self._queue, "unwanted")
+            return no_result(self._place.id, self._queue, found)
         except KafkaError as error:
             if error.code not in GONE:
                 raise
-            return lost(self._place.id, self._queue)
+            return no_result(self._place.id, self._queue, "lost")
 
     async def _stores_result(self, offset: int) -> bool:
         """Whether the worker will store a result. Jobs with a unique text have a batch of their own."""
@@ -73,18 +59,3 @@ class AwaitedJob:
                 raise result
             batch = result.batches[0].batch if result.batches else None
         return batch is None or any(map(wants_result, iter_records(batch)))  # None: it has just ended or moved
-
-
-def cancelled(id: str, queue: str) -> bytes:
-    """What the sender of a cancelled job receives."""
-    return encode_error(text(id, queue, "cancelled"))
-
-
-def lost(id: str, queue: str) -> bytes:
-    """What the sender of a job receives whose topic is gone."""
-    return encode_error(text(id, queue, "lost"))
-
-
-def text(id: str, queue: str, found: str) -> str:
-    """Why a job has no result."""
-    return f"Job {id} of queue {queue} {REASONS[found]}"

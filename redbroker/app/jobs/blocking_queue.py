@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypedDict, TypeVar, Un
 from redbroker.app.jobs.sent_job import BlockingSentJob
 
 if TYPE_CHECKING:
-    from redbroker.app.jobs.levels import Priority
     from redbroker.app.jobs.sent_job import SentJob
     from redbroker.app.sending.sender import Sender
     from redbroker.base.durations import Duration
+    from redbroker.jobs.records import Priority
 
 
 V = TypeVar("V")

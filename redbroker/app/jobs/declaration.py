@@ -13,9 +13,9 @@ from redbroker.app.jobs.worker import Target
 from redbroker.base.durations import Duration, time_limit_s
 
 if TYPE_CHECKING:
-    from redbroker.app.jobs.levels import Priority
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.retries import Retry
+    from redbroker.jobs.records import Priority
 
 
 P = ParamSpec("P")

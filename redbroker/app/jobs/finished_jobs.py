@@ -1,7 +1,4 @@
-"""Deletes finished jobs from the log some time after they were sent. Jobs that are not finished stay.
-
-Each worker process does this for all partitions of the queue.
-"""
+"""Lets each process that runs jobs delete the finished ones, so that a queue needs no `redbroker worker`."""
 
 from __future__ import annotations
 
@@ -16,7 +13,6 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.membership import ShareMembership
     from redbroker.client.clock import Clock
     from redbroker.engine import Engine
-    from redbroker.engine.metadata.topic import Topic
 
 
 log = logging.getLogger(logger_name(__name__))
@@ -33,23 +29,13 @@ class FinishedJobs:
 
     async def run(self) -> None:
         """Run until cancelled. A tenth of `keep_ms` is between two checks, so that each one deletes few jobs."""
-        pause_s = random.uniform(0, CHECK_S_MIN)
+        pause_s, delete = random.uniform(0, CHECK_S_MIN), self._engine.janitor.finished_jobs.delete
         while True:
             await self._clock.sleep_at_least(pause_s)
             self.busy = True
             for topic, number in self._membership.partitions:
                 try:
-                    await self.delete(topic, number)
+                    await delete(topic, number, self._membership.group, self._keep_ms, self._clock.now_ms())
                 except KafkaError as error:
                     log.info("%s:%d: finished jobs will be deleted later: %s", topic.name, number, error)
             self.busy, pause_s = False, max(CHECK_S_MIN, self._keep_ms / 10_000)
-
-    async def delete(self, topic: Topic, number: int) -> None:
-        """Delete the finished jobs of a partition that are old enough."""
-        [recent] = await self._engine.log.find_time([(topic, number, self._clock.now_ms() - self._keep_ms + 1)])
-        if isinstance(recent, KafkaError):
-            raise recent
-        end = await self._engine.shares.of(topic, number, self._membership.group).first_unfinished()
-        [trimmed] = await self._engine.log.trim([(topic, number, end if recent is None else min(end, recent[0]))])
-        if isinstance(trimmed, KafkaError):
-            raise trimmed

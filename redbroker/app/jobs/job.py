@@ -7,20 +7,14 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any, Protocol
 
-from redbroker.base.durations import MAX_MS, Duration, in_ms
-from redbroker.base.types import record_name
+from redbroker.base.durations import Duration, in_ms
 from redbroker.client.serializers import JSON
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.shares.results import TTL_MS
-from redbroker.wire.records import Record
+from redbroker.jobs.records import HEADERS, id_of
 
-__all__ = [
-    "ID", "RESULT", "UNIQUE", "Job", "TryAgain", "id_of", "is_unique", "result_keep_ms", "result_ms", "wants_result",
-]  # fmt: skip
+__all__ = ["Job", "TryAgain", "result_keep_ms"]
 
-ID, RESULT, UNIQUE = "job-id", "job-result", "job-unique"
-"""Headers: the id of a job that got one before it was in the log, whether and for how many ms its result is stored, and
-`unique`."""
 PROGRESS_BYTES_MAX = 65_536
 
 
@@ -63,7 +57,7 @@ class Job:
     @property
     def headers(self) -> Sequence[tuple[str, bytes | None]]:
         """The headers that were passed to `send`, in order."""
-        return [each for each in self.record.headers if each[0] not in (ID, RESULT, UNIQUE)]
+        return [each for each in self.record.headers if each[0] not in HEADERS]
 
     @property
     def sent_at(self) -> datetime:
@@ -104,30 +98,6 @@ class TryAgain(Exception):
         super().__init__(f"again in {self.delay_ms / 1000:g} s")
 
 
-def id_of(record: ConsumerRecord) -> str:
-    """The id of a job."""
-    for name, value in record.headers:
-        if name == ID and value is not None:
-            return value.decode(errors="replace")
-    return record_name(record.topic, record.partition, record.offset)
-
-
-def wants_result(record: ConsumerRecord | Record) -> bool:
-    """Whether the sender can ask for the result."""
-    return any(name == RESULT for name, _ in record.headers)
-
-
 def result_keep_ms(result: bool | Duration) -> int:
     """How long a result is stored by the argument `result`. 1 is True, as in earlier versions."""
     return TTL_MS if result == 1 else in_ms("result", result, least_ms=1_000)
-
-
-def result_ms(record: ConsumerRecord | Record) -> int:
-    """How long the result of a job is stored."""
-    text = next((value for name, value in record.headers if name == RESULT), None) or b""
-    return min(MAX_MS, int(text) or TTL_MS) if text.isdigit() and len(text) < 20 else TTL_MS
-
-
-def is_unique(record: ConsumerRecord) -> bool:
-    """Whether a job has a `unique` text."""
-    return any(name == UNIQUE for name, _ in record.headers)

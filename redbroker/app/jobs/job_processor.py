@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.processes.template import TemplateError
 from redbroker.app.jobs.attempt import Attempt
-from redbroker.app.jobs.job import Job, TryAgain, wants_result
+from redbroker.app.jobs.job import Job, TryAgain
 from redbroker.app.jobs.job_results import encode_error, encode_result, result_type
-from redbroker.app.jobs.signature import Signature, UnknownCall, function_of
+from redbroker.app.jobs.signature import Signature, UnknownCall
 from redbroker.app.jobs.worker import ONLY
 from redbroker.app.retries import Retry, origin_of
 from redbroker.app.sending.copies import send_to_dlq
@@ -31,6 +31,7 @@ from redbroker.base.error_text import cause_of, line_of
 from redbroker.base.types import record_name
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import record_error
+from redbroker.jobs.records import function_of, wants_result
 
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
@@ -47,7 +48,8 @@ log = logging.getLogger(logger_name(__name__))
 
 DEPLOY_MS = 3_600_000
 """For so long, a job waits for a process that knows its function and arguments. Then it fails."""
-UNKNOWN_PAUSE_MS = 5_000
+UNKNOWN_PAUSE_MS, UNKNOWN_PAUSE_MS_MAX = 5_000, 60_000
+"""Then it is offered again. Each returned job adds a millisecond, so that very many leave time for the others."""
 UNKNOWN_REASONS_MAX = 100
 
 
@@ -93,8 +95,16 @@ class JobProcessor:
         self._by_head = {each.signature.head: each for each in self._callees.values() if each.signature}
         self._only = self._callees.get(ONLY)
         self._unknown = dict[str, int]()  # why calls were unknown, and when that was first so
+        self._returned, self._returned_ms = 0, 0
         self.attempts = set[Attempt]()
         """Those at jobs with `result=` that run now."""
+
+    @property
+    def unknown_jobs(self) -> int:
+        """How many jobs this process has lately left to another version of the app."""
+        if self._returned and self._sender.clock.now_ms() - self._returned_ms > 2 * UNKNOWN_PAUSE_MS_MAX:
+            self._returned = 0
+        return self._returned
 
     async def process(self, job: LockedJob, span: Any) -> None:
         """Return when the job is acknowledged, or when that is on its way. `Chain.attempt` calls this."""
@@ -155,7 +165,9 @@ class JobProcessor:
     async def _undecodable(self, job: LockedJob, attempt: Attempt | None, error: Exception) -> None:
         """During a deployment, other processes may already know the type or the function, or may still know it."""
         if isinstance(error, UnknownCall) and self._may_be_known_soon(job, str(error)):
-            job.finish("return", UNKNOWN_PAUSE_MS)
+            self._returned, self._returned_ms = self._returned + 1, self._sender.clock.now_ms()
+            seconds = self._returned // 1000  # neighbours with the same pause are stored together
+            job.finish("return", min(UNKNOWN_PAUSE_MS + 1000 * seconds, UNKNOWN_PAUSE_MS_MAX))
         elif attempt is not None and not await attempt.begin(job.attempt):
             job.finish()
         else:

@@ -8,10 +8,9 @@ low     1          so jobs with a low priority always continue, even if the othe
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal
 
-Priority = Literal["high", "normal", "low"]
-PRIORITIES: tuple[Priority, ...] = ("high", "normal", "low")
+__all__ = ["Turns"]
+
 WEIGHTS = (16, 4, 1)
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from redbroker.app.jobs.levels import PRIORITIES, Priority
 from redbroker.app.retries import Retry
 from redbroker.app.topics.declared import DeclaredTopic
 from redbroker.engine.metadata.configs import dlq_of
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.engine.shares.shares import ShareLimits
+from redbroker.jobs.records import PRIORITIES, Priority
 
 LOCK_MS_MIN = 1_000
 KAFKA_LOCK_MS_MAX = 3_600_000
@@ -102,8 +102,3 @@ class QueueOptions:
         if priority != "normal":
             raise ValueError(f'The queue has no priorities. Fix: app.queue("{self.name}", priorities=True).')
         return self.name
-
-
-def level_names(queue: str) -> list[str]:
-    """The names of the topics for the priorities of a queue."""
-    return [queue if each == "normal" else f"{queue}.{each}" for each in PRIORITIES]

@@ -21,8 +21,9 @@ from redbroker.app.calls.processes.child import Child, ProcessDiedError
 from redbroker.app.calls.processes.pool import Processes
 from redbroker.app.calls.processes.sends import child_sends
 from redbroker.app.calls.processes.template import Template, TemplateError
-from redbroker.app.jobs.job import Job, wants_result
+from redbroker.app.jobs.job import Job
 from redbroker.app.jobs.job_results import encode_result, result_type
+from redbroker.jobs.records import wants_result
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions

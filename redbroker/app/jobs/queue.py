@@ -18,7 +18,8 @@ import contextlib
 import functools
 import logging
 import random
-from collections.abc import Callable, Mapping
+import shlex
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, Protocol, cast
 
@@ -27,14 +28,10 @@ from typing_extensions import TypeVar
 from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.blocking_queue import BlockingQueue
 from redbroker.app.jobs.declaration import FunctionDeclaration
-from redbroker.app.jobs.job import ID, RESULT, UNIQUE, result_keep_ms
+from redbroker.app.jobs.job import result_keep_ms
 from redbroker.app.jobs.job_results import result_type
-from redbroker.app.jobs.options import level_names
-from redbroker.app.jobs.repeated import repeated
-from redbroker.app.jobs.sent_job import Origin, SentJob
-from redbroker.app.jobs.signature import function_of
-from redbroker.app.jobs.timetable import text_of
-from redbroker.app.jobs.waiting_jobs import STORE_S, WaitingJobs
+from redbroker.app.jobs.sent_job import SentJob
+from redbroker.app.jobs.waiting_jobs import WaitingJobs
 from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
 from redbroker.app.sending.handler_call import sends
 from redbroker.app.sending.outbox import DelayedJob
@@ -42,18 +39,25 @@ from redbroker.base.durations import Duration, in_ms, in_seconds, time_limit_s
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import record_name
+from redbroker.engine.metadata.configs import KEEP
 from redbroker.engine.shares.delayed import Place, new_id
 from redbroker.engine.shares.results import TTL_MS
+from redbroker.jobs.changes import STORE_S
+from redbroker.jobs.origin import Origin
+from redbroker.jobs.records import HEADERS, ID, RESULT, UNIQUE, function_of, level_names
+from redbroker.jobs.repeated import repeated
+from redbroker.jobs.timetable import text_of
+from redbroker.wire.records import iter_records
 
 if TYPE_CHECKING:
     from uuid import UUID
 
     from redbroker.app.calls.handler_types import WorkerDecorator
     from redbroker.app.jobs.job import Job
-    from redbroker.app.jobs.levels import Priority
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import Sent
+    from redbroker.jobs.records import Priority
 
 
 log = logging.getLogger(logger_name(__name__))
@@ -201,6 +205,7 @@ class Queue(Generic[V]):
         topic = self.options.level(priority)
         if unique is not None:
             check_unique(unique)
+        headers = own_headers(headers) if headers else ()
         key = key.encode() if isinstance(key, str) else key
         if every is not None:
             if unique is None or delay is not None or at is not None or result:
@@ -223,7 +228,7 @@ class Queue(Generic[V]):
             origin = Origin(self._function_of(value), keep_ms, start_ms)
         if unique:
             added.append((UNIQUE, unique))
-        headers = (*(headers.items() if isinstance(headers, Mapping) else headers), *added)
+        headers = (*headers, *added)
         place = None  # it is unknown if the job is stored later, and with acks=0
         if is_later or unique:
             record = await self.sender.encode(topic, value, key=key, headers=headers)
@@ -267,6 +272,9 @@ class Queue(Generic[V]):
             raise RuntimeError('The app is running. Fix: `await queue.send(…, every="…", unique="…")`.')
         text_of(every, tz)
         check_unique(unique)
+        headers = own_headers(headers or ())
+        if any(each["unique"] == unique and each["priority"] != priority for each in self.schedules):
+            raise ValueError(f"Queue {self.name!r} has a schedule {unique!r} already. Fix: give one another name.")
         self.sender.to_bytes(self.options.level(priority), None, value)  # raises if it has another type
         self.schedules.append(
             {
@@ -291,6 +299,14 @@ class Queue(Generic[V]):
         emails.blocking.send(Email("ann"), delay="30m")
         """
         return BlockingQueue(self, self.sender)
+
+    async def create(self) -> None:
+        """Create the share group, and store `keep` for `redbroker worker`. That of a process with workers wins."""
+        engine, keep = self.sender.engine, str(self.options.keep_ms)
+        await engine.share_offsets.create(self.name, self.options.topics)
+        stored = engine.topics.configs.of_group(self.name).get(KEEP)
+        if stored is None or (self.workers and stored != keep):
+            await engine.topics.configs.change_group(self.name, {KEEP: keep})
 
     async def begin(self) -> None:
         """Store the schedules, and the configs of the share group unless they were changed."""
@@ -340,15 +356,20 @@ class Queue(Generic[V]):
     # --- inside --------------------------------------------------------------------------------------------------
 
     async def _warn_of_old_schedules(self) -> None:
-        """A schedule stays if its function loses `every`: during a deploy, the other version may still need it."""
-        unscheduled = self._functions.targets.keys() - {each["unique"] for each in self.schedules}
-        for topic in filter(None, map(self.sender.engine.topics.get, self.options.topics)) if unscheduled else ():
+        """A schedule stays if its function loses `every`, or is gone: during a deploy, another version may need it."""
+        functions, declared = self._functions.targets, {each["unique"] for each in self.schedules}
+        for topic in filter(None, map(self.sender.engine.topics.get, self.options.topics)) if functions else ():
             with contextlib.suppress(KafkaError):
-                for name in sorted(unscheduled & (await self.sender.engine.delayed.schedules(topic)).keys()):
-                    log.warning(
-                        "Queue %s: the function %s has no every=, but its earlier schedule continues. Fix: redbroker"
-                        " queue cancel %s %s", self.name, name, self.name, name,
-                    )  # fmt: skip
+                for name, schedule in sorted((await self.sender.engine.delayed.schedules(topic)).items()):
+                    function = ""
+                    with contextlib.suppress(ValueError):
+                        function = function_of(next(iter_records(schedule.batch)).value)
+                    if name not in declared and (name in functions or function not in functions):
+                        problem = "has no every=" if name in functions else "is not in this process"
+                        log.warning(
+                            "Queue %s: the function %s %s, but its earlier schedule continues. Fix: redbroker queue"
+                            " cancel %s %s", self.name, function or name, problem, self.name, shlex.quote(name),
+                        )  # fmt: skip
 
     def _topic_ids(self) -> list[UUID | None]:
         found = map(self.sender.engine.topics.get, self.options.topics)
@@ -389,3 +410,14 @@ def check_unique(unique: object) -> None:
     """Raise ValueError if a job or schedule cannot have this name."""
     if not (isinstance(unique, str) and unique):
         raise ValueError(f"unique = {unique!r} is wrong: it is a text, as in unique='invoice-42'.")
+
+
+def own_headers(headers: Any) -> Any:
+    """The headers of a sender as pairs. Raises ValueError for one that RedBroker uses for the job itself."""
+    if isinstance(headers, str | bytes) or not isinstance(headers, Iterable):
+        return headers  # the producer says what is wrong
+    pairs = tuple(headers.items() if isinstance(headers, Mapping) else headers)
+    for each in pairs:
+        if isinstance(each, tuple | list) and each and each[0] in HEADERS:
+            raise ValueError(f"The header {each[0]} is reserved for the job itself. Fix: give yours another name.")
+    return pairs

@@ -23,13 +23,11 @@ from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.runner import Runner
 from redbroker.app.jobs.dead_jobs import DeadJobs
 from redbroker.app.jobs.finished_jobs import FinishedJobs
-from redbroker.app.jobs.job import id_of, is_unique
 from redbroker.app.jobs.job_processor import JobProcessor
 from redbroker.app.jobs.levels import Turns
 from redbroker.app.jobs.locked_partition import LockedJob, LockedPartition
 from redbroker.app.jobs.membership import ShareMembership
 from redbroker.app.jobs.records import BatchDecoder
-from redbroker.app.jobs.repeated import repeated
 from redbroker.app.jobs.scheduler import Scheduler
 from redbroker.base.background import Tasks, stop
 from redbroker.base.earlier_names import logger_name
@@ -37,6 +35,8 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.engine.shares.reader import Delivery, ShareReader, ShareRules
+from redbroker.jobs.records import id_of, is_unique
+from redbroker.jobs.repeated import repeated
 
 if TYPE_CHECKING:
     from redbroker.app.calls.hooks import Hook
@@ -79,12 +79,12 @@ class QueueRunner(Runner):
         self.processor = JobProcessor(queue, worker, sender, engine.results, self._chain, processes)
         self.membership = ShareMembership(engine, queue.name, queue.topics, config.client_id, self._repartitioned)
         self._limits = queue.limits(*worker.attempts)
-        rules = ShareRules(self._limits, committed=True)
+        self._rules = ShareRules(self._limits, committed=True)
         self._decoder = BatchDecoder(config.batch_bytes_max)
         self._dead_jobs = DeadJobs(engine.log, self._decoder, self.processor)
         self._reader = ShareReader(
-            engine.shares, engine.log, queue.name, self.membership.member_id, lambda: rules, self._dead_jobs.take,
-            keep=True, now_s=clock.now_s,
+            engine.shares, engine.log, queue.name, self.membership.member_id, lambda: self._rules,
+            self._dead_jobs.take, keep=True, now_s=clock.now_s,
         )  # fmt: skip
         self._schedulers = [
             Scheduler(engine.delayed, clock, functools.partial(self._topic, name)) for name in queue.topics
@@ -152,6 +152,8 @@ class QueueRunner(Runner):
         found, names = list[int](), {topic.name for topic, _ in self.membership.partitions}
         if names != set(self.queue.topics):
             return 0
+        if self._engine.shares.is_paused(self.queue.name):
+            return None
         for topic, number in self.membership.partitions:
             share = self._partition(topic, number).share
             acquired = await share.acquire(self.membership.member_id, self._limits, end=0, most=0)
@@ -222,9 +224,13 @@ class QueueRunner(Runner):
         found, errors = 0, list[KafkaError]()
         for each in self._partitions.values():
             each.begin_read()
+        unknown = self.processor.unknown_jobs  # they must neither use up the room for jobs in flight, nor all reads
+        if self._rules.limits.in_flight_max != (in_flight_max := self._limits.in_flight_max + unknown):
+            self._rules = self._rules._replace(limits=self._limits._replace(in_flight_max=in_flight_max))
         for level in self._turns.next():
             partitions = self._levels[level]
             self._reads[level] += 1
+            self._reader.new_first = unknown > 0 and self._reads[level] % 2 == 0
             first = self._reads[level] % max(1, len(partitions))  # because partitions that come first have an advantage
             partitions = partitions[first:] + partitions[:first]
             deliveries = await self._reader.read(partitions, max_records=most - found, max_bytes=READ_BYTES)

@@ -12,12 +12,12 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from redbroker.app.jobs.timetable import next_ms, times_of
 from redbroker.base.background import first_of
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import values
-from redbroker.wire.records import build_batch, iter_records
+from redbroker.jobs.changes import with_time
+from redbroker.jobs.timetable import next_ms, times_of
 
 if TYPE_CHECKING:
     from redbroker.client.clock import Clock
@@ -100,9 +100,4 @@ class Scheduler:
             log.error("%s: the schedule %r cannot be used: %s", topic.name, name, error)
             await self._delayed.schedule(topic, name, schedule._replace(next_ms=now_ms + UNUSABLE_MS), schedule)
         else:
-            await self._delayed.fire(topic, name, schedule, due_ms, at(schedule, schedule.next_ms))
-
-
-def at(schedule: Schedule, time_ms: int) -> bytes:
-    """The batch of a schedule with this time."""
-    return build_batch([record._replace(timestamp=time_ms) for record in iter_records(schedule.batch)])
+            await self._delayed.fire(topic, name, schedule, due_ms, with_time(schedule.batch, schedule.next_ms))

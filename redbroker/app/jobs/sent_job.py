@@ -6,32 +6,31 @@ find out that it has ended without a result.
 
 from __future__ import annotations
 
-import re
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal
 
-import orjson
 from typing_extensions import TypeVar
 
-from redbroker.app.jobs.awaited_job import AwaitedJob, cancelled, lost
+from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.job_results import JobError, decode_result, has_succeeded
-from redbroker.app.jobs.repeated import repeated
 from redbroker.base.durations import Duration, time_left_s
 from redbroker.client.serializers import JSON, reason
-from redbroker.engine.shares.delayed import ID_CHARACTERS, Place, new_id, own_key
-from redbroker.engine.shares.results import TTL_MS
+from redbroker.engine.shares.delayed import Place
+from redbroker.jobs.changes import QueueChanges
+from redbroker.jobs.origin import Origin, no_result
+from redbroker.jobs.records import OWN_ID
+from redbroker.jobs.repeated import repeated
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.engine.shares.results import StoredJob
 
-__all__ = ["BlockingSentJob", "JobStatus", "Origin", "SentJob"]
+__all__ = ["BlockingSentJob", "JobStatus", "SentJob"]
 
 R = TypeVar("R", default=Any)
 State = Literal["delayed", "waiting", "running", "retrying", "succeeded", "failed", "cancelled"]
-ID = re.compile(f"[0-9a-f]{{{ID_CHARACTERS}}}")
 ASK_S = 5.0
 """Time limit of `status` and `cancel` while Redis is unreachable: a web request waits."""
 
@@ -61,30 +60,6 @@ class JobStatus:
     def has_ended(self) -> bool:
         """Whether it has succeeded, has failed or was cancelled."""
         return self.state in ("succeeded", "failed", "cancelled")
-
-
-@dataclass(frozen=True)
-class Origin:
-    """What the sender stores of a job. Without `topic`, its place is unknown, as in a transaction."""
-
-    function: str = ""
-    keep_ms: int = TTL_MS
-    due_ms: int = 0
-    topic: str = ""
-    topic_id: str = ""
-    partition: int = 0
-    offset: int = -1
-    unique: str = ""
-
-    def pack(self) -> bytes:
-        """The stored value."""
-        return orjson.dumps(asdict(self))
-
-    @classmethod
-    def of(cls, job: StoredJob) -> Origin:
-        """What `pack` has stored, without the fields of later versions."""
-        found = orjson.loads(job.sent or b"{}")
-        return cls(**{name: found[name] for name in cls.__dataclass_fields__ if name in found})
 
 
 class SentJob(Generic[R]):
@@ -161,7 +136,7 @@ class SentJob(Generic[R]):
     @property
     def _can_exist(self) -> bool:
         """Ids come from URLs, so each other text is no reason to ask Redis."""
-        return ID.fullmatch(self.id) is not None
+        return OWN_ID.fullmatch(self.id) is not None
 
     async def _read(self) -> tuple[StoredJob, Origin, Place | None] | None:
         """What is stored of the job, and where it is, if that is known and its topic exists."""
@@ -171,7 +146,7 @@ class SentJob(Generic[R]):
         origin = Origin.of(job)
         self._queue, self._function = self._queue or job.queue, self._function or origin.function
         if job.cancel and job.value is None and not job.is_running:  # its process has stopped, and no other begins it
-            job = job._replace(value=cancelled(self.id, self._queue))
+            job = job._replace(value=no_result(self.id, self._queue, "cancelled"))
         if not origin.topic or (job.value is not None and not job.cancel):  # `_cancel` may have to be finished
             return job, origin, None
         topic = engine.topics.get(origin.topic)
@@ -179,7 +154,7 @@ class SentJob(Generic[R]):
             await engine.topics.reload()
             topic = engine.topics.get(origin.topic)
         if topic is None or str(topic.id) != origin.topic_id:
-            return job._replace(value=job.value or lost(self.id, job.queue)), origin, None
+            return job._replace(value=job.value or no_result(self.id, job.queue, "lost")), origin, None
         place = Place(topic, origin.partition, self.id, origin.offset, origin.unique)
         self._awaited = self._awaited or AwaitedJob(self._running_app(), job.queue, place, is_new=True)
         return job, origin, place
@@ -212,25 +187,17 @@ class SentJob(Generic[R]):
                 return status(ended, error=None if ended == "cancelled" else str(error))
         if job.is_running:
             return status("running", error=job.error)
-        if job.attempt:
+        if job.attempt > 1 or job.error or (job.attempt and not job.was_returned):
             return status("retrying", error=job.error)
         return status("delayed" if origin.due_ms > job.now_ms else "waiting")
 
     async def _cancel(self) -> bool:
         if (found := await self._read()) is None:
             return False
-        (job, origin, place), engine = found, self._running_app().engine
-        result = cancelled(self.id, self._queue)
-        if await self._gone(job) is not None:
+        job, origin, place = found
+        if not job.cancel and await self._gone(job) is not None:
             return False
-        if not await engine.results.cancel(self.id, result, topic=origin.topic or job.queue):
-            return False
-        if place is not None and place.offset < 0:  # this frees its memory, and its unique text
-            key = place.unique or own_key(self.id)
-            gone = await engine.delayed.cancel(place.topic, place.number, job.queue, key, id=new_id(), only=self.id)
-            if gone is not None and (gone.batch or place.unique):  # no worker asks for its state any more
-                await engine.results.store(self.id, result, origin.keep_ms, cancelled=True)
-        return True
+        return await QueueChanges(self._running_app().engine, job.queue).cancel_by_id(self.id, origin.keep_ms, place)
 
     def _decoded(self, stored: bytes) -> Any:
         queue = self._running_app().queues.get(self._queue)

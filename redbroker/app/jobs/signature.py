@@ -18,28 +18,19 @@ from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 from pydantic import GetPydanticSchema, PlainSerializer, PlainValidator, TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
-from pydantic_core import core_schema, from_json
+from pydantic_core import core_schema
 
 from redbroker.app.jobs.job import Job
 from redbroker.client.differences import difference
 from redbroker.client.serializers import has_structs, reason
+
+__all__ = ["Signature", "UnknownCall"]
 
 Parameter = inspect.Parameter
 
 
 class UnknownCall(Exception):
     """This process does not have the function of a job, or its arguments do not fit. Another version may know it."""
-
-
-def function_of(value: bytes | None) -> str:
-    """The name of the function that a job calls. Raises ValueError if it is no such job."""
-    try:
-        found = from_json(value or b"")["function"]
-    except (ValueError, TypeError, KeyError):
-        found = None
-    if not isinstance(found, str):
-        raise ValueError('The queue has functions, so a job is JSON such as {"function": "name", "arguments": {}}.')
-    return found
 
 
 class Signature:

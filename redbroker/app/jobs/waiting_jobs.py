@@ -6,42 +6,33 @@ Redis finds the other job with this text, also after partitions were added.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import logging
-from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from redbroker.app.jobs.awaited_job import cancelled
-from redbroker.app.jobs.job import wants_result
-from redbroker.app.jobs.repeated import repeated
-from redbroker.app.jobs.sent_job import Origin
-from redbroker.app.jobs.timetable import next_ms, text_of, times_of
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.partitioning import partition_of_key
-from redbroker.engine.shares.delayed import CancelledRecord, Place, Schedule, new_id
-from redbroker.engine.shares.results import TTL_MS
-from redbroker.wire.records import Record, build_batch, iter_records
+from redbroker.engine.shares.delayed import Place, Schedule, new_id
+from redbroker.jobs.changes import STORE_S, QueueChanges
+from redbroker.jobs.origin import Origin
+from redbroker.jobs.records import UNIQUE_PARTITION
+from redbroker.jobs.repeated import repeated
+from redbroker.jobs.timetable import next_ms, text_of, times_of
+from redbroker.wire.records import Record, build_batch
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.sending.sender import Sender
     from redbroker.base.durations import Duration
     from redbroker.client.producer.transactions import EncodedRecord
-    from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["STORE_S", "UNIQUE_PARTITION", "Sender", "WaitingJobs", "cancel"]
+__all__ = ["WaitingJobs"]
 
 log = logging.getLogger(logger_name(__name__))
-
-UNIQUE_PARTITION = 0
-"""The partition of the jobs with a unique text, however many the topic has."""
-STORE_S = 60.0
-"""Calls that fail are not repeated for longer. After two minutes, a job could be stored twice."""
 
 
 class WaitingJobs:
@@ -66,10 +57,13 @@ class WaitingJobs:
             topic = await self._app.existing_topic(record.topic)
             key = id.encode() if record.key is None else record.key  # a repeated id leads to the same partition
             number = UNIQUE_PARTITION if unique else partition_of_key(key, topic.partitions)
-            stored = await self._app.engine.delayed.add(
-                topic, number, self._options.name, batch, due_ms, delay_ms=delay_ms, id=id, unique=unique,
-                findable=origin is not None,
+            store = partial(
+                self._app.engine.delayed.add, topic, number, self._options.name, batch, due_ms, delay_ms=delay_ms,
+                id=id, unique=unique, findable=origin is not None,
             )  # fmt: skip
+            stored = await store()
+            if stored != id and (other := await self._app.engine.results.read(stored)) and other.has_ended:
+                stored = await store(ended=stored)
             return Place(topic, number, stored, unique=unique)
 
         try:
@@ -96,27 +90,34 @@ class WaitingJobs:
             log.warning("Queue %s: job %s is stored, but has no status until it begins: %s", queue, id, error)
 
     async def schedule(self, record: EncodedRecord, every: Duration, tz: str, unique: str) -> None:
-        """Store a schedule. It replaces one with the same name. If that has the same times, its next one remains.
+        """Store a schedule. It replaces one with the same name, of any priority.
 
-        But if that is later than two times from now, it was stored while the clock of Redis was wrong.
+        If that has the same times, its next one remains. But if that is later than two times from now, it was stored
+        while the clock of Redis was wrong.
         """
         text, delayed = text_of(every, tz), self._app.engine.delayed
+        others = [
+            each for each in QueueChanges(self._app.engine, self._options.name).topics if each.name != record.topic
+        ]
 
         async def store() -> bool:
             topic = await self._app.existing_topic(record.topic)
             seen = await delayed.find_schedule(topic, unique)
             due_ms = next_ms(*times_of(text), await delayed.now_ms(topic))
-            if seen is not None and seen.text == text:
-                due_ms = min(seen.next_ms, next_ms(*times_of(text), due_ms))
+            before = [seen, *[await delayed.find_schedule(each, unique) for each in others]]
+            if same := [each.next_ms for each in before if each is not None and each.text == text]:
+                due_ms = min(max(same), next_ms(*times_of(text), due_ms))
             return await delayed.schedule(topic, unique, Schedule(text, due_ms, batch_of(record, 0)), seen)
 
         while not await repeated(store, self._store_s):
             pass  # another process has changed it meanwhile
+        for each in others:
+            await repeated(partial(delayed.unschedule, each, unique, id=new_id()), self._store_s)
 
     async def cancel(self, unique: str) -> bool:
         """Cancel a job that does not run, or delete a schedule, with this text. Returns whether there was one."""
         topics = map(self._topic, self._options.topics)
-        return await cancel(self._app.engine, self._options.name, topics, unique, self._store_s)
+        return await QueueChanges(self._app.engine, self._options.name, self._store_s).cancel_unique(unique, topics)
 
     def _topic(self, name: str) -> Topic:
         """The topic with this name, which the app has created."""
@@ -124,28 +125,6 @@ class WaitingJobs:
         if topic is None:
             raise RuntimeError(f"The topic {name} was deleted. Fix: restart the app, which creates it.")
         return topic
-
-
-async def cancel(engine: Engine, queue: str, topics: Iterable[Topic], unique: str, timeout_s: float = STORE_S) -> bool:
-    """Cancel a job that does not run, or delete a schedule, in the topics of a queue. Returns whether there was one."""
-    found, delayed = False, engine.delayed
-    for topic in topics:
-        job = await repeated(partial(delayed.cancel, topic, UNIQUE_PARTITION, queue, unique, id=new_id()), timeout_s)
-        if job is not None and job.id:
-            with contextlib.suppress(KafkaError):  # its sender then learns it a little later
-                await _note_cancelled(engine, queue, topic, job)
-        found |= job is not None
-        found |= await repeated(partial(delayed.unschedule, topic, unique, id=new_id()), timeout_s)
-    return found
-
-
-async def _note_cancelled(engine: Engine, queue: str, topic: Topic, job: CancelledRecord) -> None:
-    """Store the result of a cancelled job, if it can have one."""
-    if job.batch and not any(map(wants_result, iter_records(job.batch))):
-        return
-    stored = await engine.results.read(job.id)
-    keep_ms = TTL_MS if stored is None else Origin.of(stored).keep_ms
-    await engine.results.store(job.id, cancelled(job.id, queue), keep_ms, cancelled=True, topic=topic.name)
 
 
 def batch_of(record: EncodedRecord, time_ms: int) -> bytes:

@@ -19,8 +19,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.hosting.instance import Instance
-from redbroker.app.jobs.options import level_names
-from redbroker.app.jobs.signature import function_of
 from redbroker.app.testing.blocking_test import BlockingAppTest
 from redbroker.base.durations import LONGEST_MS, Duration, in_ms
 from redbroker.base.errors import KafkaError
@@ -33,6 +31,7 @@ from redbroker.engine import Engine
 from redbroker.engine.log.log import Read
 from redbroker.engine.memory.storage import MemoryAnnouncements, MemoryStorage
 from redbroker.engine.shares.delayed import APPENDED
+from redbroker.jobs.records import function_of, level_names
 from redbroker.settings.config import Settings
 from redbroker.streams.values.any_value import reads_as_text
 from redbroker.wire.records import iter_records, read_header

@@ -81,12 +81,12 @@ def write_backlogs(text: Text, backlogs: Sequence[tuple[str, Backlog]]) -> None:
         [(f'{labels[:-1]},state="{state}"}}', getattr(each, state)) for labels, each in backlogs for state in STATES],
     )  # fmt: skip
     text.gauge(
-        "redbroker_share_waiting_seconds", "Age of the oldest record that was never delivered.",
+        "redbroker_share_waiting_seconds", "How long the oldest record, retry or schedule is due.",
         [(labels, each.waiting_s) for labels, each in backlogs],
     )  # fmt: skip
     text.counter(
         "redbroker_share_finished_records_total", "Records that a share group has finished, or skipped.",
-        [(labels, each.next_offset - each.running - each.retrying) for labels, each in backlogs],
+        [(labels, each.finished) for labels, each in backlogs],
     )  # fmt: skip
 
 

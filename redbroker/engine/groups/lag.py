@@ -40,9 +40,10 @@ if TYPE_CHECKING:
 class Backlog(NamedTuple):
     """What a share group has to do in a partition.
 
-    `waiting` records, from `next_offset` on, were never delivered. The oldest has waited for `waiting_s`. A member has
-    locked those that are `running`; `members` has their number by member id. `retrying` ones will be delivered again.
-    `delayed` ones are not due yet.
+    `waiting` records have had no attempt; most are from `next_offset` on. A member has locked those that are `running`;
+    `members` has their number by member id. `retrying` ones will be delivered again. `delayed` ones are not due yet.
+    `waiting_s` is how long the oldest work is due, of any kind; -1 until the age of records shows it. `finished`
+    counts offsets.
     """
 
     next_offset: int
@@ -52,6 +53,7 @@ class Backlog(NamedTuple):
     delayed: int
     waiting_s: float
     members: Mapping[str, int]
+    finished: int
 
     @classmethod
     def of(cls, share: ShareState, high_watermark: int) -> Backlog:
@@ -62,9 +64,12 @@ class Backlog(NamedTuple):
         waiting = max(0, high_watermark - share.next_offset)
         unfinished = min(waiting + share.in_flight, max(0, high_watermark - share.first_offset))
         running = min(sum(share.locked.values()), unfinished - waiting)
+        unbegun = min(share.unbegun, unfinished - waiting - running)
         return cls(
-            share.next_offset, waiting + share.late, running, unfinished - waiting - running, share.later,
-            share.late_ms / 1000, share.locked,
+            share.next_offset, max(0, waiting - share.cancelled) + unbegun + share.late, running,
+            unfinished - waiting - running - unbegun, share.later,
+            -1 if share.due_ms < 0 else max(share.late_ms, share.due_ms) / 1000, share.locked,
+            share.next_offset - unfinished + waiting,
         )  # fmt: skip
 
 
@@ -104,9 +109,10 @@ class Lag(NamedTuple):
         if self.backlog is None:
             return self._replace(records=self.records if first is None else first.records, seconds=age_s)
         hidden = 0 if new is None else self.high_watermark - self.next_offset - new.records
-        backlog = self.backlog._replace(
-            waiting=self.backlog.waiting - hidden, waiting_s=max(new_s, self.backlog.waiting_s)
-        )
+        hidden, due_s = min(hidden, self.backlog.waiting), self.backlog.waiting_s
+        waiting = self.backlog.waiting - hidden
+        waiting_s = max(new_s if waiting else 0.0, age_s if due_s < 0 else due_s)
+        backlog = self.backlog._replace(waiting=waiting, waiting_s=waiting_s)
         return self._replace(records=self.records - hidden, seconds=max(age_s, backlog.waiting_s), backlog=backlog)
 
 

@@ -93,7 +93,7 @@ class ClusterStatus:
         def read(each: tuple[Topic, int, int, int]) -> asyncio.Future[Any]:
             keys = self._keys(each[:2])
             names = keys.log, keys.epochs, keys.state, keys.objects, keys.transactions, keys.aborted, keys.producers
-            return self._storage.run(script("count_records"), names, each[2:])
+            return self._storage.run(script("count_records"), names, (*each[2:], int(not each[0].compacted)))
 
         found = dict[int, Counted | None]()
         left = {place: each for place, each in enumerate(wanted) if each[2] < each[3]}

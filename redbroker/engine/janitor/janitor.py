@@ -16,22 +16,25 @@ import asyncio
 import contextlib
 import logging
 import random
+import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.janitor.compaction import Compaction, parse_horizons
+from redbroker.engine.janitor.finished import FinishedJobs
 from redbroker.engine.janitor.retention import SHORT_INTERVAL_S, SPEEDUP, Retention
 from redbroker.engine.janitor.stats import JanitorStats
 from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
+    from redbroker.engine.log.log import Log
     from redbroker.engine.log.partition import Partition
-    from redbroker.engine.log.partitions import Partitions
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.metadata.workers import Workers
+    from redbroker.engine.shares.shares import Shares
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
@@ -70,16 +73,18 @@ class Janitor:
     def __init__(
         self,
         storage: Storage,
-        partitions: Partitions,
+        log: Log,
+        shares: Shares,
         topics: Topics,
         workers: Workers,
         settings: Settings,
         pressure: Pressure,
     ) -> None:
-        self._storage, self._partitions, self._settings = storage, partitions, settings
+        self._storage, self._partitions, self._settings = storage, log.partitions, settings
         self._topics, self._workers, self._pressure = topics, workers, pressure
         self.stats = JanitorStats()
-        self.retention = Retention(storage, partitions, topics, settings, pressure, self.stats)
+        self.retention = Retention(storage, log.partitions, topics, settings, pressure, self.stats)
+        self.finished_jobs = FinishedJobs(log, shares, settings, pressure, self.stats)
 
     async def run(self) -> None:
         """Run all tasks at their intervals, and more often while memory is short; never returns."""
@@ -126,8 +131,15 @@ class Janitor:
         return [self._partitions.get(topic, number) for topic, number in current if topic and wanted(topic)]
 
     async def trim(self) -> None:
-        """Run retention once, by age and by size."""
+        """Run retention once, by age and by size, and delete finished jobs."""
         await self.retention.run(await self.own_partitions())
+        keep_of = self._topics.configs.keep_of
+        for each in await self.own_partitions(lambda topic: keep_of(topic.name) is not None):
+            try:
+                if (kept := keep_of(each.topic.name)) is not None:
+                    await self.finished_jobs.delete(each.topic, each.name.partition, *kept, int(time.time() * 1000))
+            except KafkaError as error:
+                log.debug("%s: finished jobs will be deleted later: %s", each.name, error)
 
     async def trim_by_size(self) -> None:
         """Run retention once for the partitions with a `retention.bytes`."""

@@ -1,7 +1,8 @@
 -- acquire: locks records of a partition for a member of a share group (KIP-932).
 --
 -- First come records that are due again: they were released, or their lock has ended. Then come new ones, up to
--- `limit`, where the caller's records end.
+-- `limit`, where the caller's records end, without those that are cancelled. With `new_first`, it takes only new ones
+-- if there are some.
 --
 -- `most` is how many records the member wants. With `whole`, it also gets the other new ones up to `limit`, so that a
 -- batch is not divided. `in_flight_max` limits the records that are not finished.
@@ -23,8 +24,8 @@
 -- `delayed` is due, or -1 if that takes more than some seconds. A `range` has: first offset, last offset, attempts,
 -- `expired`, owner. `expired` is 1 if the lock of the last attempt has ended, because the member died or was too slow.
 --
--- KEYS     state shares held due delayed
--- ARGV     topic_id group owner begin:int limit:int most:int whole:int
+-- KEYS     state shares held due delayed cancelled
+-- ARGV     topic_id group owner begin:int limit:int most:int whole:int new_first:int
 -- ARGV     lock_ms:int attempts_max:int in_flight_max:int dead_letters:int one_by_one:int alone_from:int
 -- RETURNS  leader_epoch next wait_ms delayed_ms range...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
@@ -61,7 +62,9 @@ local function share_out(length, attempts, old_owner)
   return length
 end
 
-for _, text in ipairs(in_flight > 0 and redis.call('ZRANGEBYSCORE', due, '-inf', now, 'LIMIT', 0, RANGES_MAX) or {}) do
+local has_new = math.min(limit, log_end) > next_offset and in_flight < in_flight_max
+local skips_due = in_flight == 0 or new_first == 1 and has_new
+for _, text in ipairs(skips_due and {} or redis.call('ZRANGEBYSCORE', due, '-inf', now, 'LIMIT', 0, RANGES_MAX)) do
   if count >= most or alone then break end
   local stored_first, last, attempts, due_at, old_owner = read_range(text)
   local first = math.max(stored_first, math.min(log_start, last + 1)) -- retention may have deleted records
@@ -87,8 +90,13 @@ if count < most and not alone then
   if whole == 0 then wanted = math.min(wanted, most - count) end
   wanted = math.min(wanted, in_flight_max - in_flight)
   if wanted > 0 then
-    lock(next_offset, next_offset + wanted - 1, 1, owner)
-    next_offset, in_flight = next_offset + wanted, in_flight + wanted
+    local last, before = next_offset + wanted - 1, count
+    for _, text in ipairs(has_cancelled(more) and redis.call('ZRANGEBYSCORE', cancelled, next_offset, last) or {}) do
+      if tonumber(text) > next_offset then lock(next_offset, tonumber(text) - 1, 1, owner) end
+      next_offset = tonumber(text) + 1
+    end
+    if next_offset <= last then lock(next_offset, last, 1, owner) end
+    next_offset, in_flight = last + 1, in_flight + count - before
   end
 end
 

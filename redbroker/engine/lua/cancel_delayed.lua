@@ -4,19 +4,21 @@
 --
 -- `id` has 16 characters, and is the same if the call is repeated. Then `cancelled` is the same for two minutes.
 -- `record` is the id of the record, and `batch` has it if it was not in the log. A repeated call returns neither.
--- If `only` is not empty, a record with another id stays.
+-- If `only` is not empty, a record with another id stays. Without a `unique_key`, this is the record, if it is not in
+-- the log. `offset` is -1 then.
 --
 -- KEYS     shares held delayed delayed_batches unique
 -- ARGV     group unique_key id only
--- RETURNS  cancelled record batch
+-- RETURNS  cancelled record batch offset
 -- USES     clock share_ranges delayed write_for_wait
 
 if is_done(delayed, id) then
   write_for_wait(unique)
-  return {1, '', ''}
+  return {1, '', '', -1}
 end
 local record, offset = string.match(redis.call('HGET', unique, unique_key) or '', '^(%S+) (%-?%d+)')
-if not record or (only ~= '' and record ~= only) then return {0, '', ''} end
+if unique_key == '' and redis.call('HEXISTS', delayed_batches, only) == 1 then record, offset = only, '-1' end
+if not record or (only ~= '' and record ~= only) then return {0, '', '', -1} end
 
 local function is_too_late()
   local next_offset = share_of(shares, group)
@@ -34,9 +36,9 @@ if offset == '-1' then
   redis.call('HDEL', delayed_batches, record)
   keep_ids(delayed, {record}, clock()) -- so that a repeated delay.lua does not store it again
 else
-  if is_too_late() then return {0, '', ''} end
+  if is_too_late() then return {0, '', '', -1} end
   redis.call('HSET', unique, record, 'cancelled ' .. offset)
 end
 redis.call('HDEL', unique, unique_key)
 keep_ids(delayed, {id}, clock())
-return {1, record, batch}
+return {1, record, batch, tonumber(offset)}

@@ -1,7 +1,7 @@
 -- cancel_job: cancels a job that has no result yet.
 --
--- A job that does not run gets `if_cancelled` as its result at once. The key still lives as long as before, because
--- begin_job.lua must find it. The process of a running job is notified, and stores the result itself.
+-- A job that does not run gets `if_cancelled` as its result at once. The process of a running job is notified, and
+-- stores the result itself. Until the job is finished, the key has no expiry, so that Redis does not evict it.
 --
 -- `cancelled` is the same if the call is repeated. It then writes again, because WAIT covers only writes.
 --
@@ -15,6 +15,7 @@ if value and not (cancel and string.sub(value, 1, 1) == '!') or not (value or qu
 allow_when_full(result)
 redis.call('HSET', result, 'cancel', 1)
 if value then return 1 end
+redis.call('PERSIST', result)
 if tonumber(until_ms or 0) <= clock() then redis.call('HSET', result, 'value', if_cancelled) end
 announce_free(result)
 return 1

@@ -1,7 +1,7 @@
 -- change_job: stores fields of a job, and returns whether it should be cancelled.
 --
 -- The job counts as running for `lock_ms` from now, so the job of a dead process does not run for ever. With 0, it does
--- not run any more; with -1, this does not change. A job that has a result expires with it.
+-- not run any more; with -1, this does not change. A job that has a result expires with it, a cancelled one not yet.
 --
 -- KEYS     result
 -- ARGV     lock_ms:int ttl_ms:int
@@ -15,5 +15,5 @@ if #ARGV >= REST then redis.call('HSET', result, unpack(ARGV, REST)) end
 if lock_ms >= 0 then
   redis.call('HSET', result, 'until', string.format('%.0f', lock_ms > 0 and clock() + lock_ms or 0))
 end
-if not value then redis.call('PEXPIRE', result, ttl_ms) end
+if not (value or cancel) then redis.call('PEXPIRE', result, ttl_ms) end
 return cancel and 1 or 0

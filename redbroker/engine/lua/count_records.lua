@@ -7,10 +7,11 @@
 --
 -- One call reads a limited number of batches. The next call continues at `next_offset`, which is `limit` at the end. In
 -- a partition without transactions, and in the bucket, each offset counts as a record, so one call is enough. The same
--- is true unless a mirror has copied the partition: it replaces the markers of Kafka's log.
+-- is true unless a mirror has copied the partition: it replaces the markers of Kafka's log. With `gaps`, it also reads
+-- the part that is compacted.
 --
 -- KEYS     log epochs state objects transactions aborted producers
--- ARGV     offset:int limit:int
+-- ARGV     offset:int limit:int gaps:int
 -- RETURNS  records next_offset header
 -- USES     producers
 
@@ -18,7 +19,7 @@ local BATCHES_MAX, BYTES_MAX = 500, 262144
 local ABORTED_MAX = 200 -- more aborted transactions count as records
 local TRANSACTIONAL, CONTROL = 16, 32
 
-local start, written, batches = unpack(redis.call('HMGET', state, 'start', 'written', 'batches'))
+local start, written, batches, cleaned = unpack(redis.call('HMGET', state, 'start', 'written', 'batches', 'cleaned'))
 if offset < tonumber(start or 0) then
   local text = string.format('%.0f', offset)
   local name = redis.call('ZREVRANGEBYSCORE', objects, '(' .. text, '-inf', 'LIMIT', 0, 1)[1]
@@ -28,7 +29,8 @@ end
 local from = string.format('%.0f', offset)
 from = (redis.call('ZREVRANGEBYSCORE', epochs, from, '-inf', 'LIMIT', 0, 1)[1] or '0') .. '-' .. from
 
-if redis.call('EXISTS', transactions) == 0 and not was_mirrored(producers) then
+local has_gaps = gaps == 1 and cleaned and offset <= tonumber(cleaned)
+if not has_gaps and redis.call('EXISTS', transactions) == 0 and not was_mirrored(producers) then
   local entry = redis.call('XRANGE', log, from, '+', 'COUNT', 1)[1]
   return {limit - offset, limit, entry and string.sub(entry[2][2], 1, 61) or ''}
 end

@@ -6,10 +6,10 @@
 -- record is in the log.
 --
 -- If `unique_key` is not empty, and a record that has it is not finished by the group, nothing is stored and `id` is
--- that of the other record.
+-- that of the other record. Except if that is `ended`: its result is stored before it is finished.
 --
 -- KEYS     state shares held delayed delayed_batches unique
--- ARGV     topic_id group id due_ms:int delay_ms:int unique_key batch
+-- ARGV     topic_id group id due_ms:int delay_ms:int unique_key ended batch
 -- RETURNS  id
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock share_ranges delayed write_for_wait
@@ -30,7 +30,7 @@ end
 
 if unique_key ~= '' then
   local other, offset = string.match(redis.call('HGET', unique, unique_key) or '', '^(%S+) (%-?%d+)')
-  if other and (other == id or not is_free(tonumber(offset))) then
+  if other and (other == id or other ~= ended and not is_free(tonumber(offset))) then
     write_for_wait(unique)
     return other
   end

@@ -5,12 +5,12 @@
 --
 --   waiting     it waits for its time
 --   unfinished  it is in the log, and a member handles it now or later
---   cancelled   see cancel_delayed.lua
+--   cancelled   see cancel_delayed.lua and change_record.lua
 --   deleted     the log begins after it
 --   finished    a member has finished it, or the group has skipped it
 --   unknown     it is neither waiting nor unfinished. Nothing else is stored any more
 --
--- KEYS     state shares held delayed unique
+-- KEYS     state shares held delayed unique cancelled
 -- ARGV     topic_id group id unique_key offset:int
 -- RETURNS  found offset
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
@@ -27,4 +27,8 @@ if offset < 0 then
 end
 local log_start = tonumber(first_offset or local_start)
 if offset < log_start then return {'deleted', offset} end
+local _, _, more = share_of(shares, group)
+if has_cancelled(more) and redis.call('ZSCORE', cancelled, string.format('%.0f', offset)) then
+  return {'cancelled', offset}
+end
 return {is_finished(shares, group, held, log_start, offset) and 'finished' or 'unfinished', offset}

@@ -1,8 +1,8 @@
 -- first_unfinished: returns the first offset that one of the share groups of a partition has not finished.
 --
--- It is the log start offset if `group` has not read the partition.
+-- It is the log start offset if `group` has not read the partition. It forgets cancelled records that are deleted.
 --
--- KEYS     state shares
+-- KEYS     state shares cancelled
 -- ARGV     topic_id group
 -- RETURNS  offset
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
@@ -12,6 +12,7 @@ local id, local_start, first_offset = unpack(redis.call('HMGET', state, 'id', 's
 if id ~= topic_id then return wrong_topic(id) end
 local log_start = tonumber(first_offset or local_start)
 if redis.call('HEXISTS', shares, group) == 0 then return log_start end
+redis.call('ZREMRANGEBYSCORE', cancelled, '-inf', log_start - 1)
 local offset = math.huge
 for _, each in ipairs(redis.call('HKEYS', shares)) do
   offset = math.min(offset, first_in_flight(shares .. ':' .. each .. ':held', log_start) or (share_of(shares, each)))

@@ -1,7 +1,7 @@
 -- move_share: lets a share group continue at an offset of a partition. Its locks there end. With `offset` -1, the group
 -- forgets the partition.
 --
--- KEYS     state shares held due free
+-- KEYS     state shares held due free cancelled
 -- ARGV     topic_id group offset:int
 -- RETURNS  known
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
@@ -12,6 +12,11 @@ if id ~= topic_id then return wrong_topic(id) end
 local known = redis.call('HEXISTS', shares, group)
 redis.call('UNLINK', held, due)
 local _, _, more = share_of(shares, group)
-if offset < 0 then redis.call('HDEL', shares, group) else store_share(shares, group, offset, 0, more) end
+if offset < 0 then
+  redis.call('HDEL', shares, group)
+  redis.call('UNLINK', cancelled)
+else
+  store_share(shares, group, offset, 0, more)
+end
 announce_free(free)
 return known

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 BROKER_CONFIGS_MAX = 1_000
 NONE: Mapping[str, str] = {}
+KEEP, PAUSED = "queue.keep.ms", "queue.paused"
 METADATA_MIN = 2_048
 DLQ_PREFIX = RULES["group_share_dlq_prefix"]
 ORDERS = (
@@ -44,6 +45,12 @@ Check = Callable[[Mapping[str, str]], None]
 def dlq_of(name: str) -> str:
     """The dead-letter topic of a job queue. Its share group can use it, whatever the name and configs should be."""
     return f"{name}.dlq"
+
+
+def queue_of(topic: str) -> str:
+    """The job queue that a topic can belong to: those of its priorities are `NAME.high` and `NAME.low`."""
+    name, _, level = topic.rpartition(".")
+    return name if name and level in ("high", "low") else topic
 
 
 class Configs:
@@ -76,6 +83,17 @@ class Configs:
     def of_group(self, group: str) -> Mapping[str, str]:
         """The configs that are set on a group."""
         return self._groups.get(group, NONE)
+
+    def is_paused(self, group: str) -> bool:
+        """Whether the members of a share group get no records."""
+        return self._groups.get(group, NONE).get(PAUSED) == "true"
+
+    def keep_of(self, topic: str) -> tuple[str, int] | None:
+        """The job queue of a topic, and how long it keeps finished jobs. None if no app has stored that."""
+        for queue in (topic, queue_of(topic)):
+            if (keep_ms := int(self.of_group(queue).get(KEEP, -1))) >= 0:
+                return queue, keep_ms
+        return None
 
     def group_settings(self, group: str) -> Settings:
         """The settings for a group: those of the engine, replaced by the group's configs."""

@@ -60,12 +60,17 @@ class DueSchedules(NamedTuple):
 
 
 class DelayedRecord(NamedTuple):
-    """A record that waits for its time. `unique` may be empty; `batch` has the record."""
+    """A record that waits for its time. `key` is its unique key, and may be empty; `batch` has the record."""
 
     due_ms: int
     id: str
-    unique: str
+    key: str
     batch: bytes
+
+    @property
+    def unique(self) -> str:
+        """The unique key that its sender has chosen."""
+        return self.key.removeprefix(own_key(self.id))
 
 
 class CancelledRecord(NamedTuple):
@@ -73,6 +78,7 @@ class CancelledRecord(NamedTuple):
 
     id: str
     batch: bytes
+    offset: int
 
 
 class Place(NamedTuple):
@@ -112,7 +118,7 @@ class Delayed:
 
     async def add(
         self, topic: Topic, number: int, group: str, batch: bytes, due_ms: int, *, delay_ms: int = 0, id: str,
-        unique: str = "", findable: bool = False,
+        unique: str = "", findable: bool = False, ended: str = "",
     ) -> str:  # fmt: skip
         """Append a record to a partition at `due_ms`; 0 is `delay_ms` from now, by Redis' clock.
 
@@ -120,14 +126,14 @@ class Delayed:
         Returns `id`. If a record with the same `unique` key waits, or is not finished by the group, nothing is stored,
         and the id is that of the other record.
 
-        `findable`: `find` knows the record, also without a `unique` key.
+        `findable`: `find` knows the record, also without a `unique` key. `ended`: the id of a record whose key is free.
         """
         if len(unique.encode()) > UNIQUE_KEY_BYTES_MAX:
             raise KafkaError(ErrorCode.INVALID_REQUEST, f"A unique key has more than {UNIQUE_KEY_BYTES_MAX} bytes.")
         keys, held = self._keys(topic, number), ShareKeys(self._prefix, TopicPartition(topic.name, number), group).held
         self._check_writable(topic, keys)
         names = keys.state, keys.shares, held, keys.delayed, keys.delayed_batches, keys.unique
-        words = topic.hex, group, id, due_ms, delay_ms, unique or (own_key(id) if findable else ""), batch
+        words = topic.hex, group, id, due_ms, delay_ms, unique or (own_key(id) if findable else ""), ended, batch
         found: bytes = await self._write(topic, "delay", names, words)
         return found.decode()
 
@@ -142,18 +148,30 @@ class Delayed:
         """
         keys, held = self._keys(topic, number), ShareKeys(self._prefix, TopicPartition(topic.name, number), group).held
         names = keys.shares, held, keys.delayed, keys.delayed_batches, keys.unique
-        cancelled, record, batch = await self._write(topic, "cancel_delayed", names, (group, unique, id, only))
-        return CancelledRecord(record.decode(), batch) if cancelled else None
+        cancelled, record, *found = await self._write(topic, "cancel_delayed", names, (group, unique, id, only))
+        return CancelledRecord(record.decode(), *found) if cancelled else None
+
+    async def advance(self, topic: Topic, number: int, record: DelayedRecord) -> bool:
+        """Let a record be due now, with another batch. False if it does not wait any more."""
+        keys = self._keys(topic, number)
+        names = keys.shares, keys.delayed, keys.delayed_batches
+        return bool(await self._write(topic, "advance_delayed", names, (record.id, record.key, record.batch)))
 
     async def find(self, place: Place, group: str) -> tuple[Found, int]:
         """What has become of a record that a group should handle, and its offset, or -1. Raises KafkaError."""
         topic, number, id, offset, unique = place
-        keys, held = self._keys(topic, number), ShareKeys(self._prefix, TopicPartition(topic.name, number), group).held
+        keys, own = self._keys(topic, number), ShareKeys(self._prefix, TopicPartition(topic.name, number), group)
         found, offset = await self._storage.run(
-            script("find_record"), (keys.state, keys.shares, held, keys.delayed, keys.unique),
+            script("find_record"), (keys.state, keys.shares, own.held, keys.delayed, keys.unique, own.cancelled),
             (topic.hex, group, id, unique or own_key(id), offset),
         )  # fmt: skip
         return found.decode(), offset
+
+    async def holder(self, topic: Topic, number: int, unique: str) -> tuple[str, int] | None:
+        """The id and the offset, or -1, of the record that had a unique key last."""
+        key = self._keys(topic, number).unique
+        id, _, offset = (await self._storage.call(key, "HGET", key, unique) or b"").decode().partition(" ")
+        return (id, int(offset)) if len(id) == ID_CHARACTERS else None
 
     async def waiting_batch(self, place: Place) -> bytes | None:
         """The batch of a record that waits for its time."""
@@ -171,21 +189,19 @@ class Delayed:
         key = self._keys(topic, number).delayed
         return int(await self._storage.call(key, "ZCOUNT", key, 0, APPENDED))
 
-    async def next(self, topic: Topic, number: int, count: int) -> list[DelayedRecord]:
-        """The first `count` records of a partition that wait for their time."""
+    async def next(self, topic: Topic, number: int, count: int, skip: int = 0) -> list[DelayedRecord]:
+        """Up to `count` records of a partition that wait for their time, after the first `skip`."""
         keys = self._keys(topic, number)
-        found = await self._storage.call(
-            keys.delayed, "ZRANGEBYSCORE", keys.delayed, "-inf", APPENDED - 1, "WITHSCORES", "LIMIT", 0, count
-        )
+        found = await self._storage.call(keys.delayed, "ZRANGE", keys.delayed, skip, skip + count - 1, "WITHSCORES")
         if not found:
             return []
         ids = [member[:ID_CHARACTERS].decode() for member in found[::2]]
         uniques = [member[ID_CHARACTERS:].decode() for member in found[::2]]
         batches = await self._storage.call(keys.delayed_batches, "HMGET", keys.delayed_batches, *ids)
         return [
-            DelayedRecord(int(float(due_ms)), id, unique.removeprefix(own_key(id)), batch)
+            DelayedRecord(int(float(due_ms)), id, unique, batch)
             for due_ms, id, unique, batch in zip(found[1::2], ids, uniques, batches, strict=True)
-            if batch is not None  # it was appended meanwhile
+            if batch is not None  # otherwise it is in the log
         ]
 
     # --- schedules -----------------------------------------------------------------------------------------------

@@ -46,6 +46,8 @@ APPEND_RETRY_S = 0.5
 """Pause after an append of delayed records has failed, for example because a replica is missing."""
 UNREAD_RETRY_MS = 500
 """Pause before records are acquired again that could not be read, for example because the bucket fails."""
+PAUSED_S = 0.2
+"""How often a member of a paused group looks whether it may continue. That needs no request."""
 MISS_S, PAUSE_S_MAX = 0.001, 0.05
 """Each announcement that was in vain makes the pause before the next request longer: see `ShareReader.wait`."""
 READS_MAX, ROUNDS_MAX = 500, 5
@@ -185,6 +187,8 @@ class ShareReader:
         self._rules, self._on_dead, self._recent, self._keep = rules, on_dead, recent, keep
         self._sources: dict[tuple[bytes, int], Source] = {}
         self._exists = exists
+        self.new_first = False
+        """Whether `read` prefers new records to those that are due again."""
         self._now_s = now_s or asyncio.get_running_loop().time
 
     def use(self, partitions: Iterable[tuple[Topic, int]]) -> None:
@@ -199,6 +203,8 @@ class ShareReader:
 
         Partitions that come first have an advantage. `whole`: do not divide a batch, even if it has more records.
         """
+        if self._shares.is_paused(self._group):
+            return [Delivery()] * len(partitions)
         limits, committed, _ = self._rules()
         sources = [self._source(topic, number) for topic, number in partitions]
         results = dict[Source, Delivery | KafkaError]()
@@ -213,6 +219,9 @@ class ShareReader:
 
     async def wait(self, partitions: Sequence[tuple[Topic, int]], timeout_s: float) -> bool:
         """Wait until a `read` may return records; False at the timeout. Call it after a `read` without any."""
+        if self._shares.is_paused(self._group):
+            await asyncio.sleep(min(timeout_s, PAUSED_S))
+            return timeout_s > PAUSED_S
         sources = [self._source(topic, number) for topic, number in partitions]
         now_s = self._now_s()
         due_s = min((min(each.due_s, each.append_s) for each in sources), default=now_s + timeout_s)
@@ -360,7 +369,9 @@ class ShareReader:
         end = new.end_with(most) if whole else new.end
         source.wanted += most
         try:
-            found = await source.share.acquire(self._member, limits, end=end, most=most, whole=whole)
+            found = await source.share.acquire(
+                self._member, limits, end=end, most=most, whole=whole, new_first=self.new_first
+            )
         finally:
             source.wanted -= most
             source.acquired.set()
@@ -372,7 +383,10 @@ class ShareReader:
             max(source.retry_s, now_s + found.delayed_ms / 1000) if found.delayed_ms >= 0 else float("inf")
         )
         moved = not found.ranges and found.next_offset != source.next_offset  # there may be records after it
-        if not moved and sum(each.last_offset - each.first_offset + 1 for each in found.ranges) < most:
+        if (
+            not (moved or self.new_first)
+            and sum(each.last_offset - each.first_offset + 1 for each in found.ranges) < most
+        ):
             source.due_s += PROBE_S if found.wait_ms < 0 else min(PROBE_S, found.wait_ms / 1000)
         source.misses = 0 if found.ranges else source.misses + announced
         source.next_offset = found.next_offset

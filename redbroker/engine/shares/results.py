@@ -53,6 +53,13 @@ class StoredJob(NamedTuple):
     progress: bytes | None
     error: str | None
     cancel: bool
+    was_returned: bool
+    """Its process has ended the last attempt itself, without a result."""
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it has a result, or will get that of a cancellation without another attempt."""
+        return self.value is not None or (self.cancel and not self.is_running)
 
 
 class Results:
@@ -107,7 +114,7 @@ class Results:
         return StoredJob(
             now_ms, field(b"value"), field(b"queue", b"").decode(), field(b"sent"), int(field(b"attempt", 0)),
             int(field(b"until", 0)) > now_ms, field(b"progress"), error and error.decode(errors="replace"),
-            field(b"cancel") is not None,
+            field(b"cancel") is not None, field(b"until") == b"0",
         )  # fmt: skip
 
     async def wait_for_cancel(self, job_id: str) -> None:

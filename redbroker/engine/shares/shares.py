@@ -41,6 +41,8 @@ AT_ONCE = 100
 TOGETHER_MAX = 500
 """Acknowledgements in one script, so that it does not block Redis for long."""
 
+Outcome = Literal["done", "running", "finished", "changed"]
+
 
 class ShareLimits(NamedTuple):
     """The limits of a share group. `in_flight_max` is for the records of one partition that are not finished.
@@ -116,7 +118,10 @@ class ShareState(NamedTuple):
     The key "" is for dead letters that are being copied.
 
     `later` delayed records wait for their time. `late` ones are due, the first since `late_ms`, but no member has
-    appended them yet.
+    appended them yet. `late_ms` also counts for a schedule.
+
+    Of the records in flight, `unbegun` ones were returned before their first attempt. The first one that can be
+    acquired is due since `due_ms`, or -1 if that is unknown. From `next_offset` on, `cancelled` ones are skipped.
     """
 
     first_offset: int
@@ -126,6 +131,19 @@ class ShareState(NamedTuple):
     later: int
     late: int
     late_ms: int
+    unbegun: int
+    due_ms: int
+    cancelled: int
+
+
+class HeldRange(NamedTuple):
+    """Records in flight: see `lua/lib/share_ranges.lua`. `member` has locked them until `due_ms`, or is empty."""
+
+    first_offset: int
+    last_offset: int
+    attempts: int
+    due_ms: int
+    member: str
 
 
 class SharePartition:
@@ -149,20 +167,21 @@ class SharePartition:
         return self._shares.announcements.counter(self.keys.free)
 
     async def acquire(
-        self, member: str, limits: ShareLimits, *, end: int, most: int, whole: bool = False, begin: int = NEW_GROUP
-    ) -> Acquired:
+        self, member: str, limits: ShareLimits, *, end: int, most: int, whole: bool = False,
+        begin: int = NEW_GROUP, new_first: bool = False,
+    ) -> Acquired:  # fmt: skip
         """Lock up to `most` records for a member: first those that are due again, then new ones before offset `end`.
 
         `whole`: all new ones before `end`. `begin`: where a group begins that is new in this partition. Without it,
-        such a group gets `next_offset` -1 and no records.
+        such a group gets `next_offset` -1 and no records. `new_first`: only new ones, if there are some.
         """
         leader_epoch, next_offset, wait_ms, delayed_ms, *ranges = await self._shares.storage.run(
             script("acquire"),
             (self.partition.keys.state, self.partition.keys.shares, self.keys.held, self.keys.due,
-             self.partition.keys.delayed),
-            (self.partition.topic.hex, self.group, f"={member}", begin, end, most, int(whole), limits.lock_ms,
-             limits.attempts_max, limits.in_flight_max, int(limits.dead_letters), int(limits.one_by_one),
-             limits.alone_from or limits.attempts_max),
+             self.partition.keys.delayed, self.keys.cancelled),
+            (self.partition.topic.hex, self.group, f"={member}", begin, end, most, int(whole), int(new_first),
+             limits.lock_ms, limits.attempts_max, limits.in_flight_max, int(limits.dead_letters),
+             int(limits.one_by_one), limits.alone_from or limits.attempts_max),
         )  # fmt: skip
         return Acquired(leader_epoch, next_offset, wait_ms, delayed_ms, [AcquiredRange._make(each) for each in ranges])
 
@@ -217,7 +236,8 @@ class SharePartition:
     async def describe(self) -> ShareState:
         """How far the group has read the partition."""
         keys = self.partition.keys
-        names = keys.state, keys.shares, self.keys.held, self.keys.due, keys.delayed
+        own = self.keys
+        names = keys.state, keys.shares, own.held, own.due, keys.delayed, own.cancelled, keys.schedule_times
         args = self.partition.topic.hex, self.group
         first, end, in_flight, locked, *waiting = await self._shares.storage.run(script("describe_share"), names, args)
         counts = Counter[str]()
@@ -230,9 +250,50 @@ class SharePartition:
 
         It is the log start offset if this group has not read the partition.
         """
-        keys = self.partition.keys.state, self.partition.keys.shares
+        keys = self.partition.keys.state, self.partition.keys.shares, self.keys.cancelled
         args = self.partition.topic.hex, self.group
         return int(await self._shares.storage.run(script("first_unfinished"), keys, args))
+
+    async def unfinished(self, end: int) -> tuple[int, list[tuple[int, int]]]:
+        """The offset, at most `end`, before which all share groups of the partition have acquired all records.
+
+        And the first and last offsets of those among them that one of the groups has not finished, sorted and joined.
+        """
+        keys, known, is_end, found = (self.partition.keys.state, self.partition.keys.shares), 0, False, []
+        while known < end and not is_end:
+            args = self.partition.topic.hex, known
+            known, is_end, ranges = await self._shares.storage.run(script("unfinished_ranges"), keys, args)
+            found += ranges
+        joined: list[tuple[int, int]] = []
+        for first, last in sorted(found):
+            if joined and first <= joined[-1][1] + 1:
+                joined[-1] = joined[-1][0], max(last, joined[-1][1])
+            else:
+                joined.append((first, last))
+        return min(known, end), joined
+
+    async def held(self, offset: int, count: int) -> list[HeldRange]:
+        """Up to `count` ranges in flight, those that begin at an offset or later. Dead letters are finished."""
+        key = self.keys.held
+        found = await self._shares.storage.call(key, "ZRANGEBYSCORE", key, offset, "+inf", "LIMIT", 0, count)
+        return [
+            HeldRange(int(first), int(last), int(attempts), int(due_ms), owner[1:].decode(errors="replace"))
+            for first, last, attempts, due_ms, owner in (each.split(b" ", 4) for each in found)
+            if not owner.startswith(DEAD_LETTER)
+        ]
+
+    async def cancelled(self, first: int, last: int) -> set[int]:
+        """The offsets from `first` to `last` that are cancelled. Ask only if `describe` counts some."""
+        key = self.keys.cancelled
+        return set(map(int, await self._shares.storage.call(key, "ZRANGEBYSCORE", key, first, last)))
+
+    async def change(self, action: Literal["cancel", "run"], offset: int, leader_epoch: int) -> Outcome:
+        """Cancel a record that no member has locked, or end its pause: see change_record.lua."""
+        own, keys = self.keys, self.partition.keys
+        names = keys.state, keys.shares, own.held, own.due, own.cancelled, own.free
+        args = self.partition.topic.hex, self.group, action, offset, leader_epoch
+        outcome: Outcome = (await self._shares.write(self.partition.topic, "change_record", names, args)).decode()
+        return outcome
 
     async def move(self, offset: int) -> bool:
         """Let the group continue at an offset, or forget the partition (-1). Its locks there end.
@@ -241,7 +302,7 @@ class SharePartition:
         """
         keys = self.partition.keys.state, self.partition.keys.shares, self.keys.held, self.keys.due, self.keys.free
         args = self.partition.topic.hex, self.group, offset
-        return bool(await self._shares.write(self.partition.topic, "move_share", keys, args))
+        return bool(await self._shares.write(self.partition.topic, "move_share", (*keys, self.keys.cancelled), args))
 
 
 class Shares:
@@ -259,6 +320,8 @@ class Shares:
         """What the readers in this process know, by group, topic id and partition."""
         self.on_dead: Callable[[SharePartition, Sequence[AcquiredRange]], None] = lambda share, ranges: None
         """Copies the ranges to the dead-letter topic."""
+        self.is_paused: Callable[[str], bool] = lambda group: False
+        """Whether the members of a group must not acquire records."""
 
     async def write(self, topic: Topic, operation: str, keys: tuple[bytes, ...], args: Sequence[Any]) -> Any:
         """Run a script for a partition, and wait until as many copies have its result as acks=all requires."""

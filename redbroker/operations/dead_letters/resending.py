@@ -17,12 +17,12 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from redbroker.app.jobs.job import UNIQUE
 from redbroker.base.background import shielded
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.client.errors import BrokenBatchError
 from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges
 from redbroker.engine.shares.dead_letters import MESSAGES
+from redbroker.jobs.records import UNIQUE
 from redbroker.operations.dead_letters.letters import Letter, Span, cause_kind, letters, resent_of, span_of
 from redbroker.operations.wording import counted
 

@@ -12,14 +12,13 @@ from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.remote.connection import checked
 from redbroker.admin.remote.producer import PortProducer
-from redbroker.app.jobs.job import ID
-from redbroker.app.jobs.repeated import repeated
-from redbroker.app.jobs.waiting_jobs import UNIQUE_PARTITION
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.client.producer.producer import Producer
 from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges, save_resent, take_resending
 from redbroker.engine.shares.delayed import new_id
+from redbroker.jobs.records import ID, UNIQUE_PARTITION
+from redbroker.jobs.repeated import repeated
 from redbroker.wire.records import build_batch
 
 if TYPE_CHECKING:

@@ -11,10 +11,10 @@ import pytest
 from redbroker.app.app import RedBroker
 from redbroker.app.jobs.job_results import JobError
 from redbroker.app.jobs.queue import Queue
-from redbroker.app.jobs.repeated import repeated
 from redbroker.app.jobs.sent_job import SentJob
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
+from redbroker.jobs.repeated import repeated
 from redbroker.operations.queues import cancel_job
 from tests.support.servers import Server
 

@@ -18,9 +18,9 @@ from redbroker.app.app import RedBroker
 from redbroker.app.jobs import runner
 from redbroker.app.jobs.job import Job, TryAgain
 from redbroker.app.jobs.job_results import JobError
-from redbroker.app.jobs.levels import PRIORITIES
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.retries import Retry
+from redbroker.jobs.records import PRIORITIES
 from tests.support.apps import host_of
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until

@@ -18,7 +18,8 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, Field
 
 from redbroker.app.jobs.job import Job
-from redbroker.app.jobs.signature import Signature, UnknownCall, function_of
+from redbroker.app.jobs.signature import Signature, UnknownCall
+from redbroker.jobs.records import function_of
 
 if TYPE_CHECKING:
     from collections import OrderedDict as OnlyForCheckers

@@ -87,7 +87,7 @@ async def test_records_that_no_member_appends_are_late(engine: Engine, topic: To
     assert (state.later, state.late) == (1, 2)
     assert 100 <= state.late_ms < 10_000
     assert await ann.next() == [1, 1]
-    assert (await share.describe())[4:] == (1, 0, 0)
+    assert (await share.describe())[4:7] == (1, 0, 0)
 
 
 async def test_a_repeated_call_adds_nothing(engine: Engine, topic: Topic) -> None:

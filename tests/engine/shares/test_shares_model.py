@@ -75,6 +75,7 @@ def test_each_record_is_acquired_until_it_is_finished(
             self.start = self.next = self.end = 0
             self.flying: dict[int, State] = {}  # the records that are not finished
             self.deleted: dict[int, State] = {}  # records in flight that retention has deleted
+            self.cancelled: set[int] = set()
             runner.run(self.share.acquire("ann", self.limits, end=0, most=1, begin=0))
 
         # --- steps -------------------------------------------------------------------------------------------
@@ -87,12 +88,15 @@ def test_each_record_is_acquired_until_it_is_finished(
 
         @rule(
             member=st.sampled_from(MEMBERS), most=st.integers(1, 15), whole=st.booleans(),
-            lock_ms=st.sampled_from([LONG, LONG, ENDED]),
+            lock_ms=st.sampled_from([LONG, LONG, ENDED]), new_first=st.booleans(),
         )  # fmt: skip
-        def acquire(self, member: str, most: int, whole: bool, lock_ms: int) -> None:
+        def acquire(self, member: str, most: int, whole: bool, lock_ms: int, new_first: bool) -> None:
             limits = self.limits._replace(lock_ms=lock_ms)
-            before = dict(self.flying)
-            result = runner.run(self.share.acquire(member, limits, end=self.end, most=most, whole=whole))
+            before, first = dict(self.flying), self.next
+            options = {"end": self.end, "most": most, "whole": whole, "new_first": new_first}
+            result = runner.run(self.share.acquire(member, limits, **options))
+            if new_first and first < self.end and len(before) + len(self.deleted) < limits.in_flight_max:
+                assert all(each.first_offset >= first for each in result.ranges) and result.next_offset > first
             acquired = 0
             for each in result.ranges:
                 assert each.first_offset <= each.last_offset
@@ -100,14 +104,15 @@ def test_each_record_is_acquired_until_it_is_finished(
                     self.acquired(offset, each, member, lock_ms)
                     acquired += 1
             assert acquired <= most or whole
-            assert result.next_offset == self.next
+            assert self.cancelled.issuperset(range(self.next, result.next_offset)) and result.next_offset >= self.next
+            self.next = result.next_offset
             last = limits.attempts_max if limits.attempts_max > 2 else None
             lasts = [each for each in result.ranges if each.attempts == last and not each.dead]
             lasts = [each for each in lasts if each.expired or not limits.one_by_one]
             if lasts:
                 assert len(result.ranges) == 1
                 assert lasts[0].first_offset == lasts[0].last_offset
-            if not acquired:
+            if not acquired and self.next == first:
                 spent = 0 if dead_letters else limits.attempts_max
                 assert not any(each.available for each in before.values() if not 0 < spent <= each.attempts)
                 assert self.next == self.end or len(before) + len(self.deleted) >= limits.in_flight_max
@@ -126,14 +131,36 @@ def test_each_record_is_acquired_until_it_is_finished(
                 return
             assert each.owner == f"={member}".encode()
             if known is None:
-                assert (offset, each.attempts) == (self.next, 1)
-                self.next += 1
+                assert (offset, each.attempts) == (self.after_cancelled(), 1)
+                self.next = offset + 1
             else:
                 assert known.available
                 assert known.attempts == each.attempts - 1 < self.limits.attempts_max
                 assert not isinstance(known.owner, bytes)
                 assert each.expired == (known.owner is not None)
             self.flying[offset] = State(each.attempts, member, lock_ms)
+
+        def after_cancelled(self) -> int:
+            return next(each for each in itertools.count(self.next) if each not in self.cancelled)
+
+        @precondition(lambda self: self.end)
+        @rule(data=st.data(), action=st.sampled_from(["cancel", "cancel", "run"]))
+        def change(self, data: st.DataObject, action: Any) -> None:
+            offset = data.draw(st.integers(max(0, self.next - 8), min(self.end - 1, self.next + 8)))
+            [bounds] = runner.run(engine.log.bounds([(self.topic, 0)]))
+            assert runner.run(self.share.change(action, offset, bounds.leader_epoch + 1)) == "changed"
+            known, expected = self.flying.get(offset), "finished"
+            if offset >= self.start and offset in self.cancelled:
+                expected = "done" if action == "cancel" else "finished"
+            elif offset >= self.next:
+                expected = "done"
+            elif known is not None and not isinstance(known.owner, bytes):
+                expected = "done" if known.available else "running"
+            assert runner.run(self.share.change(action, offset, bounds.leader_epoch)) == expected
+            if (action, expected) == ("cancel", "done"):
+                self.cancelled.add(offset)
+                self.flying.pop(offset, None)
+                self.next = self.after_cancelled()
 
         def expire(self) -> None:
             """Without dead letters, `acquire` has finished what has no attempts left, if it came that far."""
@@ -221,6 +248,11 @@ def test_each_record_is_acquired_until_it_is_finished(
             state = runner.run(self.share.describe())
             assert state.next_offset == self.next
             assert state.first_offset == max(self.start, min(self.flying, default=self.next))
+            assert state.cancelled == sum(each >= self.next for each in self.cancelled)
+            assert state.unbegun == sum(each.attempts == 0 for each in self.flying.values())
+            end, ranges = runner.run(self.share.unfinished(self.end))
+            listed = {offset for first, last in ranges for offset in range(max(first, self.start), last + 1)}
+            assert listed == self.flying.keys() and max(end, self.start) == self.next
 
         def teardown(self) -> None:
             """Nothing is stuck: a member that accepts everything finishes the partition."""

@@ -14,8 +14,11 @@
 -- `held` has the ranges by first offset, and `due` has them by this time. So nothing must watch the locks: who acquires
 -- records finds those whose lock has ended.
 --
+-- `cancelled` has offsets that no member acquires. It only counts if `more` has CANCELLED: earlier versions delete a
+-- topic without it.
+--
 -- USES     announce
-local FREE, DEAD = '-', '!'
+local FREE, DEAD, CANCELLED = '-', '!', ' cancelled'
 local EXHAUSTED, REJECTED = 1, 2 -- the reasons
 local RANGES_MAX = 1000 -- how many ranges one command has
 
@@ -26,6 +29,10 @@ end
 
 local function store_share(shares, group, next_offset, in_flight, more)
   redis.call('HSET', shares, group, string.format('%.0f %.0f', next_offset, in_flight) .. (more or ''))
+end
+
+local function has_cancelled(more)
+  return string.find(more or '', CANCELLED, 1, true)
 end
 
 local function read_range(text)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from redbroker.app.jobs.local_times import next_time
+from redbroker.jobs.local_times import next_time
 
 DAY = 86_400
 MINUTE = timedelta(minutes=1)

@@ -37,7 +37,7 @@ def next_ms(every: str, tz: str, after_ms: int) -> int:
         return (after_ms // interval_ms + 1) * interval_ms
     from cronsim import CronSimError
 
-    from redbroker.app.jobs.local_times import next_time
+    from redbroker.jobs.local_times import next_time
 
     try:
         return next_time(every, zone(tz), after_ms // 1000) * 1000

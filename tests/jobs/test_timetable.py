@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from redbroker.app.jobs.timetable import next_ms, text_of, times_of
+from redbroker.jobs.timetable import next_ms, text_of, times_of
 
 BERLIN = "Europe/Berlin"
 
@@ -56,7 +56,7 @@ def test_the_error_shows_a_right_value(every: str, tz: str, error: str) -> None:
 
 
 def test_time_zones_are_known_where_the_system_has_none() -> None:
-    program = "from redbroker.app.jobs.timetable import text_of; print(text_of('0 3 * * *', 'Europe/Berlin'))"
+    program = "from redbroker.jobs.timetable import text_of; print(text_of('0 3 * * *', 'Europe/Berlin'))"
     ended = subprocess.run(
         [sys.executable, "-c", program], env=os.environ | {"PYTHONTZPATH": ""}, capture_output=True, text=True
     )

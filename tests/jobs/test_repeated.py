@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from redbroker.app.jobs.repeated import repeated
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.jobs.repeated import repeated
 
 
 async def test_a_call_without_a_reply_ends_at_the_timeout() -> None:

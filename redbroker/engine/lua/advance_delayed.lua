@@ -1,0 +1,15 @@
+-- advance_delayed: lets a record that waits for its time be due now.
+--
+-- `batch` replaces the stored one, whose timestamp is that time. `found` is 0 if the record does not wait any more.
+--
+-- KEYS     shares delayed delayed_batches
+-- ARGV     id unique_key batch
+-- RETURNS  found
+-- USES     clock delayed
+
+local due_ms = redis.call('HEXISTS', delayed_batches, id) == 1 and redis.call('ZSCORE', delayed, id .. unique_key)
+if not due_ms then return 0 end
+redis.call('ZADD', delayed, string.format('%.0f', math.min(tonumber(due_ms), clock())), id .. unique_key)
+redis.call('HSET', delayed_batches, id, batch)
+announce_delayed(shares)
+return 1

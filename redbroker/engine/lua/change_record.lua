@@ -1,0 +1,54 @@
+-- change_record: cancels one record for a share group, or lets it be acquired at once.
+--
+-- `action` is "cancel" or "run". The caller has read the record in `leader_epoch`: in another one, a different record
+-- can have its offset. If the group is new here, it begins at the log start. `outcome` is one of
+--
+--   done        also if the record was cancelled before, or can be acquired already
+--   running     a member has locked it
+--   finished    or deleted
+--   changed     there is another leader epoch
+--
+-- KEYS     state shares held due cancelled free
+-- ARGV     topic_id group action offset:int leader_epoch
+-- RETURNS  outcome
+-- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
+-- USES     wrong_topic clock share_ranges allow_when_full
+
+local id, local_start, first_offset, epoch = unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'epoch'))
+if id ~= topic_id then return wrong_topic(id) end
+if epoch ~= leader_epoch then return 'changed' end
+local log_start, text, now = tonumber(first_offset or local_start), string.format('%.0f', offset), clock()
+local next_offset, in_flight, more = share_of(shares, group)
+next_offset, in_flight, more = math.max(next_offset or 0, log_start), in_flight or 0, more or ''
+local is_cancelled = has_cancelled(more) and redis.call('ZSCORE', cancelled, text)
+if offset < log_start or is_cancelled and action == 'run' then return 'finished' end
+
+local removed, added = {}, {}
+if offset < next_offset and not is_cancelled then
+  removed[1] = redis.call('ZREVRANGEBYSCORE', held, text, '-inf', 'LIMIT', 0, 1)[1]
+  if not removed[1] then return 'finished' end
+  local first, last, attempts, due_at, owner = read_range(removed[1])
+  if last < offset or string.sub(owner, 1, 1) == DEAD then return 'finished' end
+  if owner ~= FREE and due_at > now then return 'running' end
+  if first < offset then add_range(added, first, offset - 1, attempts, due_at, owner) end
+  if action == 'run' then add_range(added, offset, offset, attempts, math.min(due_at, now), owner) end
+  if offset < last then add_range(added, offset + 1, last, attempts, due_at, owner) end
+  if action == 'cancel' then in_flight = in_flight - 1 end
+end
+
+allow_when_full(shares) -- finished records leave Redis
+store_ranges(held, due, removed, added)
+if action == 'cancel' then
+  if not has_cancelled(more) then
+    redis.call('UNLINK', cancelled)
+    more = more .. CANCELLED
+  end
+  redis.call('ZADD', cancelled, text, text)
+  for _ = 1, RANGES_MAX do -- so that the next record shows how long others wait
+    if not redis.call('ZSCORE', cancelled, string.format('%.0f', next_offset)) then break end
+    next_offset = next_offset + 1
+  end
+end
+store_share(shares, group, next_offset, in_flight, more)
+announce_free(free)
+return 'done'

@@ -1,0 +1,240 @@
+"""Cancels jobs, or lets them start now. All that belongs to a job changes: its record, its unique text, its result.
+
+An operator names a job by its unique text, by its id, or by its record: `mails:0@42`. A schedule has its own name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import re
+from collections.abc import Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.types import ConsumerRecord
+from redbroker.engine.log.log import Read
+from redbroker.engine.shares.delayed import DelayedRecord, Place, new_id, own_key
+from redbroker.engine.shares.results import TTL_MS
+from redbroker.jobs.origin import Origin, no_result
+from redbroker.jobs.records import (
+    ID,
+    OWN_ID,
+    UNIQUE_PARTITION,
+    id_of,
+    level_names,
+    result_ms,
+    unique_of,
+    wants_result,
+)
+from redbroker.jobs.repeated import repeated
+from redbroker.wire.records import build_batch, decode_batch, iter_records, read_header
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.shares.shares import Outcome
+
+STORE_S = 60.0
+"""Calls that fail are not repeated for longer. After two minutes, a job could be stored twice."""
+RECORD = re.compile(r"(.+):(\d{1,9})@(\d{1,18})", re.ASCII)
+AT_ONCE = 200
+
+Changed = Literal["done", "running", "unknown"]
+"""`running`: the job has no `result=`, so its process does not ask for a cancellation; or it has begun already.
+`unknown`: there is no such job, or it has ended."""
+
+
+class FoundJob(NamedTuple):
+    """A job in the log, or with the offset -1, one that waits for its time. `leader_epoch` is that of the read."""
+
+    topic: Topic
+    record: ConsumerRecord
+    leader_epoch: int = -1
+
+    @property
+    def key(self) -> str:
+        """Its key among the delayed records."""
+        return unique_of(self.record) or (own_key(id_of(self.record)) if wants_result(self.record) else "")
+
+
+class QueueChanges:
+    """Those of one queue. `timeout_s`: for so long, a call to Redis is repeated. All methods raise KafkaError."""
+
+    def __init__(self, engine: Engine, queue: str, timeout_s: float = STORE_S) -> None:
+        self._engine, self._queue, self._timeout_s = engine, queue, timeout_s
+
+    @property
+    def topics(self) -> list[Topic]:
+        """The topics of its priorities that exist."""
+        return [*filter(None, map(self._engine.topics.get, level_names(self._queue)))]
+
+    # --- cancel --------------------------------------------------------------------------------------------------
+
+    async def cancel(self, name: str) -> Changed:
+        """Cancel the job, or delete the schedule, that an operator has named."""
+        if await self.cancel_unique(name, self.topics):
+            return "done"
+        if (job := await self._find(name)) is None:
+            return "unknown"
+        id, record = id_of(job.record), job.record
+        if wants_result(record) and await self._engine.results.read(id) is not None:
+            place = Place(
+                job.topic, record.partition, id, -1 if unique_of(record) else record.offset, unique_of(record)
+            )
+            found, _ = await self._engine.delayed.find(place._replace(offset=record.offset), self._queue)
+            is_open = found in ("waiting", "unfinished")
+            if not (is_open and await self.cancel_by_id(id, result_ms(record), place)):
+                return "unknown"
+            if record.offset >= 0:
+                await self._change("cancel", job)
+            return "done"
+        if (job.key or record.offset < 0) and await self._take_out(job.topic, record.partition, job.key, id):
+            return "done"
+        outcome = "finished" if record.offset < 0 else await self._change("cancel", job)
+        return "unknown" if outcome in ("finished", "changed") else outcome
+
+    async def cancel_unique(self, unique: str, topics: Iterable[Topic]) -> bool:
+        """Cancel a job that does not run, or delete a schedule, with this text. Returns whether there was one."""
+        found = False
+        for topic in topics:
+            found |= await self._take_out(topic, UNIQUE_PARTITION, unique)
+            unschedule = partial(self._engine.delayed.unschedule, topic, unique, id=new_id())
+            found |= await repeated(unschedule, self._timeout_s)
+        return found
+
+    async def cancel_by_id(self, id: str, keep_ms: int, place: Place | None) -> bool:
+        """Cancel a job with `result=`, or notify its process. False if it has ended. It can be repeated.
+
+        The mark in its result has no expiry until no process can get the job any more.
+        """
+        results, cancelled = self._engine.results, no_result(id, self._queue, "cancelled")
+        if not await results.cancel(id, cancelled, topic=self._queue if place is None else place.topic.name):
+            return False
+        if place is None:
+            return True
+        if place.offset < 0:
+            await self._take_out(place.topic, place.number, place.unique or own_key(id), id)
+        elif await self._skip(place.topic, place.number, place.offset, id):
+            await results.store(id, cancelled, max(keep_ms, TTL_MS), cancelled=True)
+        return True
+
+    async def remove_delayed(self, topic: Topic, number: int) -> int:
+        """Cancel some jobs of a partition that are not in its log yet, and return how many there were.
+
+        Repeat it until that is 0. Schedules stay.
+        """
+        found = await self._engine.delayed.next(topic, number, AT_ONCE)
+        await asyncio.gather(*(self._take_out(topic, number, each.key, each.id) for each in found))
+        return len(found)
+
+    async def _take_out(self, topic: Topic, number: int, key: str, only: str = "") -> bool:
+        """Cancel a job that was sent with a delay or a unique text, unless it has begun. Its text is free at once."""
+        engine = self._engine
+        cancel = partial(engine.delayed.cancel, topic, number, self._queue, key, id=new_id(), only=only)
+        if (gone := await repeated(cancel, self._timeout_s)) is None:
+            return False
+        with contextlib.suppress(KafkaError):  # then counts are right, and its sender learns it, a little later
+            is_out = gone.offset < 0 or await self._skip(topic, number, gone.offset, gone.id)
+            stored = await engine.results.read(gone.id) if gone.id else None
+            has_result = stored is not None or not gone.batch or any(map(wants_result, iter_records(gone.batch)))
+            if gone.id and has_result and (is_out or key != own_key(gone.id)):  # otherwise its process needs the mark
+                keep_ms = TTL_MS if stored is None else Origin.of(stored).keep_ms
+                keep_ms = max(keep_ms, TTL_MS) if gone.offset >= 0 and key == own_key(gone.id) else keep_ms
+                cancelled = no_result(gone.id, self._queue, "cancelled")
+                await engine.results.store(gone.id, cancelled, keep_ms, cancelled=True, topic=topic.name)
+        return True
+
+    async def _skip(self, topic: Topic, number: int, offset: int, id: str) -> bool:
+        """Let no process get the record of this job. False if one has it."""
+        job = await self._read(topic, number, offset)
+        return job is not None and id_of(job.record) == id and await self._change("cancel", job) == "done"
+
+    # --- run now -------------------------------------------------------------------------------------------------
+
+    async def run_now(self, name: str) -> Changed:
+        """End the delay of a job, or the pause before its next attempt. A schedule sends one more job."""
+        engine = self._engine
+        for topic in self.topics:
+            while (schedule := await engine.delayed.find_schedule(topic, name)) is not None:
+                batch = with_time(schedule.batch, await engine.delayed.now_ms(topic))
+                if await engine.delayed.fire(topic, name, schedule, schedule.next_ms, batch):
+                    return "done"
+        if (job := await self._find(name)) is None:
+            return "unknown"
+        if job.record.offset >= 0:
+            outcome = await self._change("run", job)
+            return "unknown" if outcome in ("finished", "changed") else outcome
+        id, number, now_ms = id_of(job.record), job.record.partition, await engine.delayed.now_ms(job.topic)
+        batch = await engine.delayed.waiting_batch(Place(job.topic, number, id)) or b""
+        if not (
+            batch
+            and await engine.delayed.advance(job.topic, number, DelayedRecord(0, id, job.key, with_time(batch, now_ms)))
+        ):
+            return "unknown"
+        if (stored := await engine.results.read(id)) is not None and stored.sent:
+            await engine.results.note(id, sent=dataclasses.replace(Origin.of(stored), due_ms=0).pack())
+        return "done"
+
+    # --- find ----------------------------------------------------------------------------------------------------
+
+    async def _find(self, name: str) -> FoundJob | None:
+        """The job with this name, if it is in one of the topics or waits beside them."""
+        topics = {topic.name: topic for topic in self.topics}
+        for topic in topics.values():
+            if (holder := await self._engine.delayed.holder(topic, UNIQUE_PARTITION, name)) is not None:
+                return await self._read_or_delayed(topic, UNIQUE_PARTITION, *holder)
+        if (named := RECORD.fullmatch(name)) and named[1] in topics and int(named[2]) < topics[named[1]].partitions:
+            return await self._read(topics[named[1]], int(named[2]), int(named[3]))
+        if not OWN_ID.fullmatch(name):
+            return None
+        stored = await self._engine.results.read(name)
+        origin = Origin() if stored is None else Origin.of(stored)
+        if (known := topics.get(origin.topic)) is not None and str(known.id) == origin.topic_id:
+            place = Place(known, origin.partition, name, origin.offset, origin.unique)
+            _, offset = await self._engine.delayed.find(place, self._queue)
+            return await self._read_or_delayed(known, origin.partition, name, offset)
+        for topic in topics.values():
+            for number in range(topic.partitions):
+                if job := await self._read_or_delayed(topic, number, name, -1):
+                    return job
+        return None
+
+    async def _read_or_delayed(self, topic: Topic, number: int, id: str, offset: int) -> FoundJob | None:
+        if offset >= 0:
+            job = await self._read(topic, number, offset)
+            return job if job is not None and id_of(job.record) == id else None
+        if (batch := await self._engine.delayed.waiting_batch(Place(topic, number, id))) is None:
+            return None
+        _, time_ms, key, value, headers = next(iter_records(batch))
+        headers = [*(each for each in headers if each[0] != ID), (ID, id.encode())]
+        return FoundJob(topic, ConsumerRecord(topic.name, number, -1, time_ms, key, value, headers))
+
+    async def _read(self, topic: Topic, number: int, offset: int) -> FoundJob | None:
+        """The job at an offset. None if there is none."""
+        [result] = await self._engine.log.read([Read(topic, number, offset, 1)], max_bytes=1)
+        if isinstance(result, KafkaError) and result.code is ErrorCode.OFFSET_OUT_OF_RANGE:
+            return None
+        for stored in raised(result).batches[:1]:
+            header, shape = read_header(stored.batch), (ConsumerRecord, (topic.name, number), (stored.leader_epoch,))
+            bytes_max = self._engine.settings.frame_bytes_max
+            records = (
+                ()
+                if header.control
+                else decode_batch(stored.batch, header, stored.base_offset, shape, bytes_max=bytes_max)
+            )
+            for record in records:
+                if record.offset == offset:
+                    return FoundJob(topic, record, raised(result).leader_epoch)
+        return None
+
+    async def _change(self, action: Literal["cancel", "run"], job: FoundJob) -> Outcome:
+        share = self._engine.shares.of(job.topic, job.record.partition, self._queue)
+        return await repeated(partial(share.change, action, job.record.offset, job.leader_epoch), self._timeout_s)
+
+
+def with_time(batch: bytes, time_ms: int) -> bytes:
+    """The same batch with another time."""
+    return build_batch([record._replace(timestamp=time_ms) for record in iter_records(batch)])

@@ -1,0 +1,109 @@
+"""Finished jobs leave Redis, whatever other jobs do, and no unfinished one does."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator
+
+import pytest
+
+from redbroker.base.errors import raised
+from redbroker.engine import Engine
+from redbroker.engine.log.log import Append, Read
+from redbroker.engine.metadata.topic import Topic
+from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
+from redbroker.wire.records import Record, build_batch, iter_records, read_header
+from tests.engine.shares.members import SETTINGS, Member, put
+from tests.support.engines import either_engine
+
+QUEUE, SENT_MS, LIMITS = "workers", 1_000, ShareLimits(in_flight_max=100_000)
+
+
+@pytest.fixture(params=["memory", "valkey"])
+async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
+    async with either_engine(request, **SETTINGS) as engine:
+        yield engine
+
+
+async def stored(engine: Engine, topic: Topic) -> list[int]:
+    """The values of the records that a consumer receives."""
+    [bounds] = map(raised, await engine.log.bounds([(topic, 0)]))
+    found, offset = [], bounds.log_start_offset
+    while offset < bounds.high_watermark:
+        [result] = map(raised, await engine.log.read([Read(topic, 0, offset, 1 << 20)], max_bytes=1 << 20))
+        for each in result.batches:
+            if not read_header(each.batch).control:
+                found += [int(one.value) for one in iter_records(each.batch) if each.base_offset + one.offset >= offset]
+        offset = result.batches[-1].next_offset
+    [counted] = await engine.status.count([(topic, 0, bounds.log_start_offset, bounds.high_watermark)], 100)
+    assert counted is not None and counted.records == len(found)
+    return found
+
+
+async def finish(engine: Engine, topic: Topic, but: set[int], group: str = QUEUE) -> None:
+    """Acquire all records, and accept them except for some offsets."""
+    share = engine.shares.of(topic, 0, group)
+    end = (await share.acquire("ann", LIMITS, end=1 << 40, most=1 << 30, begin=0)).next_offset
+    await share.acknowledge("ann", LIMITS, [Acknowledgement("accept", at, at) for at in range(end) if at not in but])
+
+
+async def delete(engine: Engine, topic: Topic, now_ms: int = SENT_MS + 10) -> None:
+    await engine.janitor.finished_jobs.delete(topic, 0, QUEUE, 10, now_ms)
+
+
+async def test_an_unfinished_job_keeps_only_its_own_batch(engine: Engine) -> None:
+    topic = await engine.topics.create("jobs", 1)
+    for first in range(0, 40, 2):
+        await put(engine, topic, first, first + 1)
+    await finish(engine, topic, but={3, 20})
+    await delete(engine, topic, SENT_MS + 9)
+    assert await stored(engine, topic) == list(range(40))
+    for _ in range(2):
+        await delete(engine, topic)
+        assert await stored(engine, topic) == [3, 20, 21]
+    [bounds] = map(raised, await engine.log.bounds([(topic, 0)]))
+    assert bounds.high_watermark == 41 and bounds.nbytes < 400
+
+    ben = Member(engine, topic, "ben")
+    await engine.shares.of(topic, 0, QUEUE).release_member("ann")
+    await put(engine, topic, 41)
+    assert [each.first_offset for each in (await ben.next(), ben.deliveries[0].ranges)[1]] == [3, 20, 41]
+    await engine.shares.of(topic, 0, QUEUE).release_member("ben")
+    await finish(engine, topic, but=set())
+    await delete(engine, topic)
+    assert await stored(engine, topic) == []
+
+
+async def test_few_finished_jobs_are_no_reason_to_copy_many_younger_ones(engine: Engine) -> None:
+    topic = await engine.topics.create("jobs", 1)
+    for number in range(10):
+        await put(engine, topic, number)
+    young = build_batch([Record(index, 5_000, None, b"%d" % (10 + index), []) for index in range(20)])
+    raised(*await engine.log.append([Append.of(topic, 0, young)], acks=-1, timeout_ms=5_000))
+    await finish(engine, topic, but={0})
+    await delete(engine, topic)
+    assert await stored(engine, topic) == list(range(30)) and engine.janitor.stats.compactions == 0
+
+
+@pytest.mark.parametrize("engine", ["valkey"], indirect=True)
+async def test_no_group_loses_a_record_among_thousands_of_ranges(engine: Engine) -> None:
+    topic, chance = await engine.topics.create("jobs", 1), random.Random(1)
+    batches = [Append.of(topic, 0, build_batch([Record(0, SENT_MS, None, b"%d" % at, [])])) for at in range(12_000)]
+    await engine.log.append(batches, acks=-1, timeout_ms=20_000)
+    ours, theirs = set(chance.sample(range(12_000), 2_500)), set(chance.sample(range(12_000), 1_200))
+    await finish(engine, topic, but=ours)
+    await finish(engine, topic, but=theirs, group="audit")
+    await delete(engine, topic)
+    assert await stored(engine, topic) == sorted(ours | theirs)
+
+
+async def test_a_worker_deletes_them_for_a_queue_that_has_stored_its_keep(engine: Engine) -> None:
+    topics = [await engine.topics.create(name, 1, {"retention.ms": -1}) for name in (QUEUE, f"{QUEUE}.low", "other")]
+    for topic in topics:
+        await put(engine, topic, 0, 1)
+        await finish(engine, topic, but={1})
+    await engine.janitor.trim()
+    assert [await stored(engine, topic) for topic in topics] == [[0, 1]] * 3
+    await engine.topics.configs.change_group(QUEUE, {"queue.keep.ms": "1000"})
+    await engine.janitor.trim()
+    assert [await stored(engine, topic) for topic in topics] == [[1], [1], [0, 1]]
