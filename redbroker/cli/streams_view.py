@@ -116,7 +116,7 @@ async def _sizes(engine: Engine, application_id: str, part: SubtopologyDescripti
     from redbroker.engine.streams.stored_state import store_size
 
     keys = TaskKeys(engine.settings.key_prefix, application_id, part.name, number)
-    sizes = await asyncio.gather(*(store_size(engine.storage, keys, name) for name in part.stores))
+    sizes = await asyncio.gather(*(store_size(engine.storage, keys, name, part.stores) for name in part.stores))
     return dict(zip(part.stores, sizes, strict=True))
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import re
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.types import portions
@@ -13,44 +15,75 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
 
 
-SAMPLES = 100
+SAMPLES = 1_000
 """Fields of a hash that MEMORY USAGE measures."""
-WINDOWS = 20
-"""Windows of a store that are measured. Their average stands for all."""
+KEYS_MAX = 100
+"""Windows or foreign keys of a store that are measured in each task. Their average stands for all."""
+WINDOW_START = re.compile(rb"-?\d{1,19}")
 PAGE_KEYS = 5_000
 DELETED_TOGETHER = 1_000
 
 
 class StoreSize(NamedTuple):
-    """The size of a store: its entries, and bytes of Redis memory. Both are estimates if it has many windows."""
+    """The size of a store: its entries, and bytes of Redis memory. `estimated`: they come from a sample."""
 
     entries: int
     nbytes: int
+    estimated: bool = False
 
 
-async def store_size(storage: Storage, keys: TaskKeys, store: str) -> StoreSize:
-    """Measure a store of one task: its hash, its timers, and its windows."""
-    values, timers, clock = keys.store(store), keys.timers(store), keys.clock_timers(store)
-    entries, nbytes, timer_bytes, clock_bytes, windows, found = await asyncio.gather(
-        storage.call(values, "HLEN", values),
-        storage.call(values, "MEMORY", "USAGE", values, "SAMPLES", SAMPLES),
-        storage.call(timers, "MEMORY", "USAGE", timers, "SAMPLES", SAMPLES),
-        storage.call(clock, "MEMORY", "USAGE", clock, "SAMPLES", SAMPLES),
-        storage.call(timers, "ZCARD", timers),
-        storage.call(timers, "ZRANGEBYSCORE", timers, "-inf", "+inf", "WITHSCORES", "LIMIT", 0, WINDOWS),
+def total(sizes: Sequence[StoreSize]) -> StoreSize:
+    """The size of several stores, or of the parts of one."""
+    entries, nbytes, estimated = map(sum, zip(StoreSize(0, 0), *sizes, strict=True))
+    return StoreSize(entries, nbytes, bool(estimated))
+
+
+async def store_size(storage: Storage, keys: TaskKeys, store: str, stores: Collection[str] = ()) -> StoreSize:
+    """Measure a store of one task: its hash, timers, windows and references. `stores` are all those of the task."""
+    timers = keys.timers(store)
+    values, due, clock = await asyncio.gather(
+        measure(storage, "HLEN", [keys.store(store)]),
+        measure(storage, "ZCARD", [timers]),
+        measure(storage, "ZCARD", [keys.clock_timers(store)]),
     )
-    sizes = [StoreSize(entries, sum(each or 0 for each in (nbytes, timer_bytes, clock_bytes)))]
-    names = [keys.window(store, int(each)) for each in found[::2] if each.isdigit()]
-    if names:
-        measured = await asyncio.gather(
-            *(storage.call(name, "HLEN", name) for name in names),
-            *(storage.call(name, "MEMORY", "USAGE", name, "SAMPLES", SAMPLES) for name in names),
-        )
-        share = windows / len(names)
-        sizes.append(StoreSize(
-            round(share * sum(measured[: len(names)])), round(share * sum(each or 0 for each in measured[len(names) :]))
-        ))  # fmt: skip
-    return StoreSize(sum(each.entries for each in sizes), sum(each.nbytes for each in sizes))
+    some = min(due.entries, KEYS_MAX)
+    ranks = [(2 * each + 1) * due.entries // (2 * some) for each in range(some)]  # old and new windows differ
+    found = await asyncio.gather(*(storage.call(timers, "ZRANGE", timers, rank, rank) for rank in ranks))
+    windows = [keys.window(store, int(each[0])) for each in found if each and WINDOW_START.fullmatch(each[0])]
+    sizes = [values, due._replace(entries=0), clock._replace(entries=0)]
+    sizes.append(await measure(storage, "HLEN", windows, due.entries))
+    if f"{store}-waiting" in stores:
+        sizes.append(await _references(storage, keys, store, stores))
+    return total(sizes)
+
+
+async def _references(storage: Storage, keys: TaskKeys, store: str, stores: Collection[str]) -> StoreSize:
+    """Nothing lists the foreign keys. If Redis has too many keys to search, those of the task's tables are tried."""
+    pattern = _beginning(keys.references(store, b"").decode())
+    cursor, names = await storage.call(keys.task, "SCAN", 0, "MATCH", pattern, "COUNT", PAGE_KEYS)
+    if cursor == b"0":
+        return await measure(storage, "ZCARD", names[:KEYS_MAX], len(names))
+    sizes = []
+    for table in map(keys.store, stores):
+        rows, some = await storage.call(table, "HLEN", table), await storage.call(table, "HRANDFIELD", table, KEYS_MAX)
+        sizes.append(await measure(storage, "ZCARD", [keys.references(store, each) for each in some], rows))
+    return max(sizes)._replace(estimated=True)
+
+
+async def measure(storage: Storage, count: str, names: Sequence[bytes], among: int = 0) -> StoreSize:
+    """The size of some keys, or of the `among` keys that they are a sample of. The command `count` returns a length."""
+    lengths, sizes = await asyncio.gather(
+        asyncio.gather(*(storage.call(name, count, name) for name in names)),
+        asyncio.gather(*(storage.call(name, "MEMORY", "USAGE", name, "SAMPLES", SAMPLES) for name in names)),
+    )
+    share = max(1, among / len(names)) if any(lengths) else 1
+    nbytes = sum(each or 0 for each in sizes)
+    return StoreSize(round(share * sum(lengths)), round(share * nbytes), share > 1 or max([0, *lengths]) > SAMPLES)
+
+
+def _beginning(stem: str) -> str:
+    """The pattern of SCAN for the keys that begin with a text."""
+    return "".join(f"\\{each}" if each in "*?[]\\" else each for each in stem) + "*"
 
 
 async def delete_state(storage: Storage, key_prefix: str, application_id: str) -> int:
@@ -59,8 +92,7 @@ async def delete_state(storage: Storage, key_prefix: str, application_id: str) -
     This reads the names of all keys on each master, because a former version of the application may have had stores
     that no description names.
     """
-    stem = f"{key_prefix}:{{s:{application_id}:"
-    pattern = "".join(f"\\{each}" if each in "*?[]\\" else each for each in stem) + "*"
+    pattern = _beginning(f"{key_prefix}:{{s:{application_id}:")
     deleted = 0
     for slot in storage.slots().values():
         master, cursor = copies_key(slot), b"0"

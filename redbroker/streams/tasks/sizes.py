@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
-from redbroker.engine.streams.stored_state import StoreSize, store_size
+from redbroker.engine.streams.stored_state import StoreSize, store_size, total
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -44,7 +44,8 @@ class Sizes:
         """Measure all stores once."""
         found: dict[str, StoreSize] = {}
         for task in list(self._tasks.values()):
-            for name in dict.fromkeys(name for node in task.subtopology.nodes for name in node.stores):
-                size, before = await store_size(self._engine.storage, task.keys, name), found.get(name, StoreSize(0, 0))
-                found[name] = StoreSize(size.entries + before.entries, size.nbytes + before.nbytes)
+            stores = dict.fromkeys(name for node in task.subtopology.nodes for name in node.stores)
+            for name in stores:
+                size = await store_size(self._engine.storage, task.keys, name, stores)
+                found[name] = total([size, found.get(name, StoreSize(0, 0))])
         self.by_store = found
