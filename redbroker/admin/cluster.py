@@ -1,12 +1,12 @@
 """What administration needs of a cluster. There are two ways to one: `OverRedis` and `ThroughPort`.
 
-The changes here check no guards: change topics and groups with the functions of topics.py and groups.py.
+The changes here check no guards: use the functions of topics.py, groups.py and queues.py.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from redbroker.base.errors import UsageError
 
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 DELIVERY_TIMEOUT_MS = 30_000
 """For so long, commands and the console try to store a record in Redis."""
+
+QueueChange = Literal["cancel", "run", "pause", "resume"]
 
 
 class RefusedError(UsageError):
@@ -50,8 +52,8 @@ class Cluster(Protocol):
     def security(self) -> ClusterSecurity:
         """The users, ACLs and quotas."""
 
-    async def report(self, kind: str, name: str = "") -> Any:
-        """One of the reports in `reports/index.py`, about a topic, group or transactional id."""
+    async def report(self, kind: str, name: str = "", **options: str) -> Any:
+        """One of the reports in `reports/index.py`, about a topic, group, queue or transactional id."""
 
     # --- topics ---------------------------------------------------------------------------------------------------
 
@@ -136,6 +138,9 @@ class Cluster(Protocol):
         `planned` has the offsets that a person has seen, if any. Over Redis, a script compares them, and this raises
         `MovedMeanwhileError`. Kafka's requests and share groups cannot do that.
         """
+
+    async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
+        """Change a queue, or one of its jobs. Returns `no queue`, `unchanged`, or a `Changed` of `jobs/changes.py`."""
 
     async def abort_transaction(self, transactional_id: str, number: int) -> bool:
         """Abort the transaction with this number, and never a later one. False if it is no longer open."""

@@ -9,9 +9,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from redbroker.admin.caller import Caller, ThisProcess
-from redbroker.admin.cluster import Cluster, MovedMeanwhileError
+from redbroker.admin.cluster import Cluster, MovedMeanwhileError, QueueChange
 from redbroker.admin.lookups import topic_named
-from redbroker.admin.reports import Question
+from redbroker.admin.reports import Question, queues
 from redbroker.admin.reports.applications import applications_of
 from redbroker.admin.reports.index import REPORTS
 from redbroker.admin.reports.topics import records_in_ranges
@@ -21,6 +21,7 @@ from redbroker.base.errors import KafkaError, raised
 from redbroker.base.types import TopicPartition, portions
 from redbroker.engine.audit.changes import assignments, places
 from redbroker.engine.groups.offsets import Commit
+from redbroker.engine.metadata.configs import PAUSED
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
     from redbroker.settings.kafka_configs.values import ConfigValue
 
 TRIMMED_AT_ONCE = 1_000
+JOB_CHANGE_S = 10.0
+"""For so long, a call to Redis is repeated. A command waits twice as long for a worker."""
 
 
 class OverRedis(Cluster):
@@ -43,8 +46,8 @@ class OverRedis(Cluster):
     def security(self) -> StoredSecurity:
         return StoredSecurity(self.engine.security, self.caller)
 
-    async def report(self, kind: str, name: str = "") -> Any:
-        return await REPORTS[kind](self.engine, Question(name))
+    async def report(self, kind: str, name: str = "", **options: str) -> Any:
+        return await REPORTS[kind](self.engine, Question(name, options=options))
 
     # --- topics ---------------------------------------------------------------------------------------------------
 
@@ -205,6 +208,26 @@ class OverRedis(Cluster):
         if moved:
             await self.caller.changed("move offsets", group=name, failure=None, **_moved(moved))
         return errors
+
+    async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
+        from redbroker.jobs.changes import QueueChanges  # it loads pydantic
+
+        exists, configs = await queues.exists(self.engine, queue), self.engine.topics.configs
+        jobs, is_pause = QueueChanges(self.engine, queue, JOB_CHANGE_S), change == "pause"
+        subject = {"job": job} if change in ("cancel", "run") else {}
+        async with self.caller.changing(f"{change} {'job' if subject else 'queue'}", queue=queue, **subject) as logged:
+            if not exists:  # schedules and delayed jobs stay when its group is deleted
+                outcome = "done" if change == "cancel" and await jobs.cancel_unique(job, jobs.topics) else "no queue"
+            elif subject:
+                outcome = await (jobs.cancel if change == "cancel" else jobs.run_now)(job) if job else "unknown"
+            elif configs.is_paused(queue) == is_pause:
+                outcome = "unchanged"
+            else:
+                await configs.change_group(queue, {PAUSED: "true"} if is_pause else {}, [PAUSED], noted=False)
+                outcome = "done"
+            if outcome != "done":
+                logged.clear()
+        return outcome
 
     async def abort_transaction(self, transactional_id: str, number: int) -> bool:
         async with self.caller.changing("abort transaction", transactional_id=transactional_id) as logged:

@@ -56,6 +56,18 @@ def json_for(stream: TextIO, text: str) -> str:
     return re.sub("[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", text) if stream.isatty() else text
 
 
+def text_or_base64(data: Any) -> str | dict[str, str] | None:
+    """Bytes as a string if they are UTF-8, else as `{"base64": …}`. `produce --json` accepts both."""
+    if data is None:
+        return None
+    try:
+        return bytes(data).decode()
+    except UnicodeDecodeError:
+        from base64 import b64encode
+
+        return {"base64": b64encode(data).decode()}
+
+
 def configure(form: str, level: str) -> None:
     """Send all loggers through one handler, as text or JSON, from this level on."""
     root = logging.getLogger()

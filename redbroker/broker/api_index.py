@@ -81,4 +81,5 @@ INDEX: Mapping[int, Entry] = {
     21058: Entry("report", 0, 0),
     21059: Entry("mark_resent", 0, 0),
     21060: Entry("abort_transaction", 0, 0),
+    21061: Entry("change_queue", 0, 0),
 }

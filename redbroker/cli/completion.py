@@ -47,7 +47,7 @@ async def group_names(cluster: Cluster) -> Iterable[str]:
 
 @completes
 async def queue_names(cluster: Cluster) -> Iterable[str]:
-    from redbroker.operations.queues import queue_names
+    from redbroker.admin.queues import queue_names
 
     return await queue_names(cluster)
 

@@ -15,7 +15,7 @@ from typer.core import TyperCommand
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.positions import Position, resolve
 from redbroker.base.errors import UsageError
-from redbroker.base.logs import json_for
+from redbroker.base.logs import json_for, text_or_base64
 from redbroker.cli.completion import topic_names
 from redbroker.cli.grep import Grep
 from redbroker.cli.output import for_terminal
@@ -267,15 +267,3 @@ def json_printer(topic: str, schemas: SchemaValues | None = None) -> Print:
         )
 
     return printed
-
-
-def text_or_base64(data: Any) -> str | dict[str, str] | None:
-    """Bytes as a string if they are UTF-8, else as `{"base64": …}`. `produce --json` accepts both."""
-    if data is None:
-        return None
-    try:
-        return bytes(data).decode()
-    except UnicodeDecodeError:
-        from base64 import b64encode
-
-        return {"base64": b64encode(data).decode()}

@@ -15,11 +15,11 @@ import typer
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.moments import moment_text
 from redbroker.base.errors import UsageError
-from redbroker.base.logs import report
+from redbroker.base.logs import report, text_or_base64
 from redbroker.base.text_files import as_utf8
 from redbroker.base.types import record_name
 from redbroker.cli.completion import topic_names
-from redbroker.cli.consume import decoded_fields, text_or_base64, warn_of_registry
+from redbroker.cli.consume import decoded_fields, warn_of_registry
 from redbroker.cli.output import console, print_json, progress, show
 from redbroker.cli.running import cluster_settings, connection_for, port_for, run
 from redbroker.cli.shared import (

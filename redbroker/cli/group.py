@@ -156,7 +156,7 @@ def delete(
 ) -> None:
     """Delete groups with their committed offsets. Stop their members first."""
     from redbroker.admin.groups import delete_groups, internal_topics, offsets_of, require_deletable
-    from redbroker.operations.queues import queue_names
+    from redbroker.admin.queues import queue_names
 
     settings = cluster_settings(storage)
 

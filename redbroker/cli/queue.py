@@ -1,20 +1,21 @@
-"""`redbroker queue`: shows job queues, and sends their dead letters again. It needs no worker."""
+"""`redbroker queue`: shows and operates job queues."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from redbroker.base.errors import UsageError
+from redbroker.base.errors import KafkaError
 from redbroker.base.logs import printable
 from redbroker.cli import dlq
 from redbroker.cli.completion import queue_names
-from redbroker.cli.consume import text_or_base64
 from redbroker.cli.output import console, print_json, print_page, print_result, table, watch
-from redbroker.cli.running import settings_for
+from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import (
     DryRunOption,
     EveryOption,
@@ -25,18 +26,20 @@ from redbroker.cli.shared import (
     YesOption,
     confirm,
     in_storage,
-    with_engine,
+    note,
+    with_cluster,
 )
 from redbroker.operations.wording import age
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from redbroker.engine import Engine
+    from redbroker.admin.cluster import Cluster
 
-app = typer.Typer(no_args_is_help=True, help="Show job queues, and send their dead letters again.")
+app = typer.Typer(no_args_is_help=True, help="Show job queues, cancel or start their jobs, and pause them.")
 
 Name = Annotated[str, typer.Argument(metavar="QUEUE", autocompletion=queue_names)]
+JOB = "Its unique text, another name that `jobs` or `describe` shows, or the id from `send`."
 NONE = "no queues yet: an app creates them at its start"
 VALUE_SHOWN = 80
 Row = Mapping[str, Any]
@@ -50,15 +53,10 @@ def list_queues(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """List the queues: their jobs by state, their dead letters, and the age of the oldest unfinished job."""
-    settings = settings_for(storage)
+    settings = cluster_settings(storage)
 
-    from redbroker.admin.over_redis import OverRedis
-    from redbroker.operations.queues import queue_names, queue_rows
-
-    async def work(engine: Engine) -> None:
-        async def read() -> list[dict[str, Any]]:
-            return await queue_rows(engine, await queue_names(OverRedis(engine)))
-
+    async def work(cluster: Cluster) -> None:
+        read = partial(cluster.report, "queues")
         if watching:
             await watch(read, summary, every_s, output)
         rows = await read()
@@ -69,7 +67,7 @@ def list_queues(
         else:
             print(in_storage(NONE, settings))
 
-    with_engine(settings, work)
+    with_cluster(settings, work)
 
 
 @app.command()
@@ -83,48 +81,84 @@ def describe(
     """Show the partitions of a queue, its processes with the jobs that they run, its schedules, the next delayed jobs,
     and the configs of its group.
     """
+    from redbroker.admin.queues import queue_snapshot
 
-    from redbroker.operations.queues import next_delayed, queue_snapshot
-
-    async def work(engine: Engine) -> None:
-        async def read() -> dict[str, Any]:
-            seen = await queue_snapshot(engine, name)
-            jobs = [
-                each | {"key": text_or_base64(each["key"]), "value": text_or_base64(each["value"])}
-                for each in await next_delayed(engine, name)
-            ]
-            return seen | {"next_delayed": jobs}
-
+    async def work(cluster: Cluster) -> None:
+        read = partial(queue_snapshot, cluster, name)
         if watching:
             await watch(read, page, every_s, output)
         print_page(output, await read(), page)
 
-    with_engine(settings_for(storage), work)
+    with_cluster(cluster_settings(storage), work)
 
 
 @app.command()
 def cancel(
     name: Name,
-    unique: Annotated[str, typer.Argument(metavar="UNIQUE", help="Its unique text, which `describe` shows.")],
+    job: Annotated[str, typer.Argument(metavar="UNIQUE", help=JOB)],
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Delete a schedule, or cancel a job that does not run.
+    """Cancel a job, or delete a schedule. A job that runs can only be stopped if it was sent with result=.
 
     A schedule in the code of an app comes back when the app starts: first remove it there.
     """
-    if not confirm(f"cancel {unique} of queue {name}", yes=yes, dry_run=dry_run):
+    settings = cluster_settings(storage)
+    if not confirm(f"cancel {job} of queue {name}", yes=yes, dry_run=dry_run):
         return
 
-    from redbroker.operations.queues import cancel_job
+    from redbroker.admin.queues import cancel_job
 
-    if not with_engine(settings_for(storage), lambda engine: cancel_job(engine, name, unique)):
-        raise UsageError(
-            f"queue {name} has no schedule and no waiting job {unique}; `redbroker queue describe {name}` lists them"
-        )
-    print_result(output, f"cancelled {printable(unique)}", {"cancelled": unique})
+    with_cluster(settings, lambda cluster: cancel_job(cluster, name, job))
+    print_result(output, f"cancelled {printable(job)}", {"cancelled": job})
+
+
+@app.command()
+def run(
+    name: Name,
+    job: Annotated[str, typer.Argument(metavar="JOB", help=JOB)],
+    storage: StorageOption = None,
+    output: FormatOption = Format.TEXT,
+) -> None:
+    """End the delay of a job, or the pause before its next attempt. A schedule sends one more job, and keeps its times.
+
+    The job starts when a worker is free.
+    """
+    from redbroker.admin.queues import queue_snapshot, run_job
+
+    async def work(cluster: Cluster) -> None:
+        await run_job(cluster, name, job)
+        print_result(output, f"{printable(job)} is due now", {"due": job})
+        with suppress(KafkaError):  # after an error, a script would repeat the change
+            if (seen := await queue_snapshot(cluster, name))["paused"] or not seen["workers"]:
+                note(paused(name) if seen["paused"] else f"no process works on {name} now, so the job waits")
+
+    with_cluster(cluster_settings(storage), work)
+
+
+@app.command()
+def pause(name: Name, storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
+    """Let no process begin a job of a queue. Jobs that run finish, and senders go on.
+
+    Apps and workers of RedBroker 0.7 or earlier ignore the pause.
+    """
+    from redbroker.admin.queues import pause_queue
+
+    changed = with_cluster(cluster_settings(storage), lambda cluster: pause_queue(cluster, name))
+    sentence = paused(name) if changed else f"{name} was paused already"
+    print_result(output, sentence, {"queue": name, "paused": True, "changed": changed})
+
+
+@app.command()
+def resume(name: Name, storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
+    """End the pause of a queue."""
+    from redbroker.admin.queues import resume_queue
+
+    changed = with_cluster(cluster_settings(storage), lambda cluster: resume_queue(cluster, name))
+    sentence = f"resumed {name}" if changed else f"{name} was not paused"
+    print_result(output, sentence, {"queue": name, "paused": False, "changed": changed})
 
 
 @app.command()
@@ -139,27 +173,33 @@ def redrive(
 
     This is `redbroker dlq resend QUEUE.dlq --all`. For single jobs, see `redbroker dlq`.
     """
-    from redbroker.operations.queues import dlq_of
+    from redbroker.engine.metadata.configs import dlq_of
 
     dlq.resend(dlq_of(name), every=True, storage=storage, output=output, yes=yes, dry_run=dry_run)
 
 
-def summary(rows: list[dict[str, Any]]) -> RenderableType:
-    """Rows of operations/queues.py as a table, and below it the errors."""
+def paused(name: str) -> str:
+    return f"{name} is paused: no job begins until `redbroker queue resume {name}`"
+
+
+def summary(rows: Sequence[Row]) -> RenderableType:
+    """Rows of admin/reports/queues.py as a table, and below it the pauses and errors."""
     from rich.console import Group as Lines
+
+    from redbroker.admin.reports.queues import NUMBERS
 
     if not rows:
         return NONE
-    shown = [{key: value for key, value in row.items() if key != "error"} for row in rows]
-    return Lines(table(shown), *(f"{row['queue']}: {row['error']}" for row in rows if row["error"]))
+    shown = table([{key: row[key] for key in ("queue", *NUMBERS)} for row in rows])
+    pauses = [paused(row["queue"]) for row in rows if row["paused"]]
+    return Lines(shown, *pauses, *(f"{row['queue']}: {row['error']}" for row in rows if row["error"]))
 
 
 def page(seen: Row) -> RenderableType:
-    """A snapshot of operations/queues.py as text."""
+    """A snapshot of admin/reports/queues.py as text."""
     from rich.console import Group as Lines
 
     from redbroker.cli.group_view import details
-    from redbroker.operations.queues import NUMBERS
 
     schedules = [
         {
@@ -173,12 +213,11 @@ def page(seen: Row) -> RenderableType:
             "delayed job": each["unique"] or each["id"], "next_s": max(0.0, each["due_ms"] / 1000 - time.time()),
             "value": str(each["value"])[:VALUE_SHOWN],
         }
-        for each in seen["next_delayed"]
+        for each in seen["next_delayed"] or ()
     ]  # fmt: skip
-    head = table([{key: seen[key] for key in ("queue", *NUMBERS)}])
-    configs = [{"group config": name, "value": value} for name, value in seen["configs"].items()]
+    configs = [{"group config": name, "value": value} for name, value in (seen["configs"] or {}).items()]
     more = [line for rows in (schedules, delayed, configs) if rows for line in ("", table(rows))]
-    return Lines(head, "", *details(dict(seen)), *more)
+    return Lines(summary([seen]), "", *details(dict(seen)), *more)
 
 
 def times(schedule: Row) -> str:

@@ -49,8 +49,8 @@ class Channel:
         if version < api.low:
             raise KafkaError(
                 ErrorCode.UNSUPPORTED_VERSION,
-                f"The server does not have the API {api.name}, so it is no worker of RedBroker 0.5 or later. fix:"
-                " update the workers, or use --storage",
+                f"The server does not have the API {api.name}, so it is older than this command, or no worker of"
+                " RedBroker 0.5 or later. fix: update the workers, or use --storage",
             )
         return await self._exchange(api, version, fields, RESPONSE_BYTES_MAX)
 

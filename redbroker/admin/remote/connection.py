@@ -155,10 +155,14 @@ class PortConnection:
             self._throttle_s = getattr(response, "throttle_time_ms", 0) / 1_000
             return response
 
-    async def report(self, kind: str, name: str = "", ranges: Iterable[tuple[int, int, int]] = ()) -> Any:
+    async def report(
+        self, kind: str, name: str = "", ranges: Iterable[tuple[int, int, int]] = (), /, **options: str
+    ) -> Any:
         """One of the reports in `reports/index.py`."""
         wanted = [{"partition": number, "start": start, "end": end} for number, start, end in ranges]
-        return orjson.loads(checked(await self.ask("report", report=kind, name=name, ranges=wanted)).json)
+        pairs = [{"name": key, "value": value} for key, value in options.items()]
+        response = await self.ask("report", report=kind, name=name, ranges=wanted, options=pairs)
+        return orjson.loads(checked(response).json)
 
     async def error(self, result: Any, right: Right, name: str) -> KafkaError | None:
         """The error of a result. If the client lacks the `right` on `name`, it says so: some APIs have no message."""

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
 from redbroker.admin.caller import Caller
-from redbroker.admin.cluster import Cluster
+from redbroker.admin.cluster import Cluster, QueueChange
 from redbroker.admin.remote.connection import PortConnection, checked
 from redbroker.admin.remote.log import RecordRequests
 from redbroker.admin.remote.security import PortSecurity
@@ -46,8 +46,8 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
     def security(self) -> PortSecurity:
         return PortSecurity(self.connection)
 
-    async def report(self, kind: str, name: str = "") -> Any:
-        return await self.connection.report(kind, name)
+    async def report(self, kind: str, name: str = "", **options: str) -> Any:
+        return await self.connection.report(kind, name, (), **options)
 
     async def applications(self) -> Collection[str]:
         return ()
@@ -85,6 +85,9 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
                     raise KafkaError(ErrorCode.NON_EMPTY_GROUP, f"Group {name} has a new member. Fix: stop it first.")
                 if error := await self.connection.error(result, Right.READ_GROUP, name):
                     raise error
+
+    async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
+        return str(checked(await self.connection.ask_once("change_queue", queue=queue, change=change, job=job)).outcome)
 
     async def abort_transaction(self, transactional_id: str, number: int) -> bool:
         fields = {"transactional_id": transactional_id, "transaction": number}

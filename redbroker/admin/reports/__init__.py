@@ -1,4 +1,4 @@
-"""What commands show of topics, groups and transactions, as JSON values.
+"""What commands show of topics, groups, queues and transactions, as JSON values.
 
 A command with the password of Redis makes a report itself. A command with a Kafka login asks a worker for it (the API
 Report). It is the same function, so the output is the same. `index.py` lists the reports.
@@ -6,11 +6,14 @@ Report). It is the same function, so the output is the same. `index.py` lists th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from redbroker.security.rights import Right
 
 
-def everything(_: str) -> bool:
+def everything(*_: object) -> bool:
     """Whether a name is visible to a user with all rights."""
     return True
 
@@ -19,7 +22,7 @@ class Question(NamedTuple):
     """The topic, group or transactional id of a report, and what it may contain.
 
     `ranges` are a partition and two offsets each. `listener` has the addresses of the workers. `shown` returns the
-    text of an error without what the reader may not know.
+    text of an error without what the reader may not know. `options` select a page of a list.
     """
 
     name: str = ""
@@ -29,3 +32,5 @@ class Question(NamedTuple):
     sees_transaction: Callable[[str], bool] = everything
     listener: str | None = None
     shown: Callable[[str], str] = str
+    allows: Callable[[Right, str], bool] = everything
+    options: Mapping[str, str] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from redbroker.admin.reports import Question, groups, topics, transactions
+from redbroker.admin.reports import Question, groups, queues, topics, transactions
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -24,6 +24,8 @@ REPORTS: Mapping[str, Callable[[Engine, Question], Awaitable[Any]]] = {
     "group.require_empty": groups.empty,
     "group.snapshot": groups.snapshot,
     "groups.lag": groups.all_lags,
+    "queue": queues.snapshot,
+    "queues": queues.rows,
     "transaction.abortable": transactions.abortable,
     "transaction.snapshot": transactions.snapshot,
     "transactions.rows": transactions.rows,

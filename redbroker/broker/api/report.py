@@ -1,7 +1,8 @@
-"""Report: Returns what a command shows of a topic, group or transaction, as JSON. Kafka does not have this API.
+"""Report: Returns what a command shows of a topic, group, queue or transaction, as JSON. Kafka does not have this API.
 
 * `redbroker/admin/reports/index.py` lists the reports. Another name is UNSUPPORTED_VERSION.
 * A report omits the topics, groups and transactional ids that the client may not describe.
+* A queue needs the right on its group and on all its topics. Its jobs need Read on the topics.
 * The report `principal` is the name of the client itself, and needs no right.
 """
 
@@ -14,7 +15,8 @@ import orjson
 
 from redbroker.admin.reports import Question
 from redbroker.admin.reports.index import REPORTS
-from redbroker.base.errors import ErrorCode, KafkaError, without_servers
+from redbroker.admin.reports.queues import topic_names
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, without_servers
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics
@@ -27,6 +29,7 @@ API = api(
     flexible="0+",
     resource_rights=(
         Right.DESCRIBE_TOPIC, Right.DESCRIBE_CONFIGS_TOPIC, Right.DESCRIBE_GROUP, Right.DESCRIBE_TRANSACTIONAL_ID,
+        Right.READ_TOPIC, Right.DESCRIBE_CONFIGS_GROUP,
     ),
     request="""
         report            str
@@ -35,6 +38,9 @@ API = api(
             partition     i32
             start         i64
             end           i64
+        options           []   0+  #0
+            name          str
+            value         str
     """,
     response="""
         throttle_time_ms  i32
@@ -49,7 +55,9 @@ RIGHTS = {
     "topic": Right.DESCRIBE_TOPIC,
     "group": Right.DESCRIBE_GROUP,
     "transaction": Right.DESCRIBE_TRANSACTIONAL_ID,
+    "queue": Right.DESCRIBE_GROUP,
     "groups": None,
+    "queues": None,
     "transactions": None,
 }
 """The right on `name` for a report, or for all that begin with a word. None: the report has no name."""
@@ -64,6 +72,9 @@ async def report(request: Any, ctx: RequestContext) -> Any:
     if right := RIGHTS.get(request.report) or RIGHTS[request.report.partition(".")[0]]:
         ctx.require(right, request.name)
     await refresh_topics(ctx)
+    if request.report.partition(".")[0] == "queue":
+        for name in topic_names(ctx.engine.topics.all(), request.name):
+            ctx.require(Right.READ_TOPIC if request.report == "queue.jobs" else Right.DESCRIBE_TOPIC, name)
     asked = Question(
         request.name,
         [(each.partition, each.start, each.end) for each in request.ranges],
@@ -72,5 +83,10 @@ async def report(request: Any, ctx: RequestContext) -> Any:
         sees_transaction=partial(ctx.allows, Right.DESCRIBE_TRANSACTIONAL_ID, quiet=True),
         listener=ctx.session.listener,
         shown=without_servers,
+        allows=partial(ctx.allows, quiet=True),
+        options={each.name: each.value for each in request.options},
     )
-    return API.Response(json=orjson.dumps(await REPORTS[request.report](ctx.engine, asked)))
+    try:
+        return API.Response(json=orjson.dumps(await REPORTS[request.report](ctx.engine, asked)))
+    except UsageError as error:
+        raise KafkaError(ErrorCode.INVALID_REQUEST, str(error)) from None

@@ -6,10 +6,13 @@ from typing import TYPE_CHECKING
 
 from starlette.routing import Route
 
-from redbroker.console.context import cluster_of, visitor_of
+from redbroker.admin.queues import queue_names
+from redbroker.admin.reports import Question
+from redbroker.admin.reports.queues import rows_of
+from redbroker.console.context import cluster_of
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
-from redbroker.operations.queues import dlq_of, queue_names, queue_rows
+from redbroker.engine.metadata.configs import dlq_of
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -22,10 +25,10 @@ QUEUES_MAX = 50
 
 async def queues(request: Request) -> Response:
     """`/queues?q=…&page=…`."""
-    cluster, visitor = cluster_of(request), visitor_of(request)
+    cluster = cluster_of(request)
     listing = Listing(request, QUEUES_MAX)
-    names = [name for name in await queue_names(cluster) if visitor.sees_group(name) and visitor.sees_topic(name)]
-    rows = await queue_rows(cluster.engine, listing.page(filter(listing.fits, names)))
+    names = await queue_names(cluster)
+    rows = await rows_of(cluster.engine, listing.page(filter(listing.fits, names)), Question())
     return page(request, "groups/queues.html", rows=rows, listing=listing, total=len(names), dlq_of=dlq_of)
 
 

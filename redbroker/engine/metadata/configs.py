@@ -38,7 +38,7 @@ ORDERS = (
 )
 """The first setting must be below the second one by at least the number."""
 
-Store = Callable[[bytes, Mapping[str, str | None]], Awaitable[None]]
+Store = Callable[[bytes, Mapping[str, str | None], bool], Awaitable[None]]
 Check = Callable[[Mapping[str, str]], None]
 
 
@@ -140,14 +140,15 @@ class Configs:
         if self._durability.copies_default > copies:
             self._durability.use_broker_configs(self.broker)
         try:
-            await self._store(self._keys.configs, changed)
+            await self._store(self._keys.configs, changed, True)
         finally:
             self._durability.use_broker_configs(self.broker)
 
     async def change_group(
-        self, group: str, set: Mapping[str, str], unset: Iterable[str] = (), *, validate_only: bool = False
-    ) -> None:
-        """Change the configs of a group. Raises INVALID_CONFIG or POLICY_VIOLATION."""
+        self, group: str, set: Mapping[str, str], unset: Iterable[str] = (), *, validate_only: bool = False,
+        noted: bool = True,
+    ) -> None:  # fmt: skip
+        """Change the configs of a group, `noted` for the audit log. Raises INVALID_CONFIG or POLICY_VIOLATION."""
         parsed = {name: parse_group_config(name, value) for name, value in set.items()}
         changed: dict[str, str | None] = dict.fromkeys(unset) | parsed
         own = {name: value for name, value in {**self.of_group(group), **changed}.items() if value is not None}
@@ -159,7 +160,8 @@ class Configs:
                 ErrorCode.POLICY_VIOLATION, f"groups_max ({self._settings.groups_max}) groups have configs already."
             )
         if not validate_only:
-            await self._store(self._keys.group_configs, {f"{name}:{group}": value for name, value in changed.items()})
+            fields = {f"{name}:{group}": value for name, value in changed.items()}
+            await self._store(self._keys.group_configs, fields, noted)
 
     def _ruled_by(self, broker: Mapping[str, str]) -> Settings:
         """The settings of this process with the rules in these broker configs."""

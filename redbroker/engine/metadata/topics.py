@@ -375,11 +375,11 @@ class Topics(TopicCache, NotifiedFollower):
 
     # --- private -------------------------------------------------------------------------------------------
 
-    async def _store_configs(self, key: bytes, values: Mapping[str, str | None]) -> None:
+    async def _store_configs(self, key: bytes, values: Mapping[str, str | None], noted: bool) -> None:
         if not values:
             return
         keys = self._keys
-        note = self._changes.note("change configs", **assignments(values))
+        note = self._changes.note("change configs", **assignments(values)) if noted else ((), ())
         changed = key, keys.versions, keys.changes, keys.journal
         await self._write("set_configs", changed, (orjson.dumps(values),), note)
         await self.reload()

@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
+from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.queues import cancel_job
 from redbroker.app.app import RedBroker
 from redbroker.app.jobs.job_results import JobError
 from redbroker.app.jobs.queue import Queue
@@ -15,7 +17,6 @@ from redbroker.app.jobs.sent_job import SentJob
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.jobs.repeated import repeated
-from redbroker.operations.queues import cancel_job
 from tests.support.servers import Server
 
 SOON_S = 8.0
@@ -49,7 +50,7 @@ async def reason(sent: SentJob, then: Callable[[], Awaitable[object]] | None = N
 async def test_a_cancelled_job(jobs: Queue[str]) -> None:
     engine = jobs.app.connection.engine
     topic = engine.topics.all()["jobs"]
-    for cancel in (lambda: jobs.cancel("one"), lambda: cancel_job(engine, "jobs", "one")):
+    for cancel in (lambda: jobs.cancel("one"), lambda: cancel_job(OverRedis(engine), "jobs", "one")):
         for delay in ("1h", None):
             began_s = time.monotonic()
             sent = await jobs.send("a", unique="one", delay=delay, result=True)

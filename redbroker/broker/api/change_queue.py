@@ -1,0 +1,44 @@
+"""ChangeQueue: Cancels or starts a job, or pauses or resumes a job queue. Kafka does not have this API.
+
+* `change` is cancel, run, pause or resume; another one is UNSUPPORTED_VERSION. `redbroker/admin/queues.py` has the
+  rights of each, and `redbroker/admin/cluster.py` the outcomes.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from redbroker.admin.queues import RIGHTS, rights_for
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.broker.api import api
+from redbroker.broker.request_context import RequestContext
+from redbroker.security.rights import Right
+
+API = api(
+    key=21_061,
+    name="ChangeQueue",
+    versions="0",
+    flexible="0+",
+    resource_rights=(Right.READ_GROUP, Right.READ_TOPIC, Right.WRITE_TOPIC, Right.ALTER_CONFIGS_GROUP),
+    request="""
+        queue             str
+        change            str
+        job               str
+    """,
+    response="""
+        throttle_time_ms  i32
+        error_code        i16
+        error_message     str  0+  ?0+ =null
+        outcome           str
+    """,
+)
+
+
+@API
+async def change_queue(request: Any, ctx: RequestContext) -> Any:
+    if request.change not in RIGHTS:
+        raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the command. fix: update it")
+    await ctx.engine.topics.reload()
+    for right, name in rights_for(request.change, request.queue, ctx.engine.topics.all()):
+        ctx.require(right, name)
+    return API.Response(outcome=await ctx.cluster.change_queue(request.queue, request.change, request.job))
