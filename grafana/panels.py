@@ -85,6 +85,7 @@ def audited(event: str) -> str:
 
 
 TOPIC, GROUP, INSTANCE = 'topic=~"$topic"', 'group=~"$group"', 'instance=~"$instance"'
+QUEUE = f'queue=~"$group", {INSTANCE}'
 HANDLED = f"{TOPIC}, {GROUP}, {INSTANCE}"
 STREAMS = f'application=~"$application", {INSTANCE}'
 LAG = f"max by (group, topic, partition) (redbroker_group_lag_records{{{GROUP}}})"
@@ -188,6 +189,7 @@ DASHBOARDS: dict[str, list[Panel]] = {
             "{{group}}": f"max by (group) (redbroker_group_lag_seconds{{{GROUP}}} and {WAITING_S})"}),
         Panel("Processes with workers", "short", {
             "{{group}}": f"max by (group) (redbroker_group_members{{{GROUP}}} and on (group) {WAITING_S})"}),
+        Panel("Oldest running job", "s", {"{{group}}": f"max by (group) (redbroker_queue_running_seconds{{{GROUP}}})"}),
     ],
     "workers": [
         Panel("Versions", "short", {
@@ -290,6 +292,12 @@ DASHBOARDS: dict[str, list[Panel]] = {
             "{{group}} {{topic}}": rate("redbroker_client_records_dead_total", "group, topic", HANDLED)}),
         Panel("Skipped records", "short", {
             "{{group}} {{topic}}": rate("redbroker_client_records_skipped_total", "group, topic", HANDLED)}),
+        Panel("Attempts at jobs by function", "short", {
+            "{{queue}} {{function}}": rate("redbroker_client_job_seconds_count", "queue, function", QUEUE)}),
+        Panel("Failed attempts by function", "short", {
+            "{{queue}} {{function}}": rate("redbroker_client_job_failures_total", "queue, function", QUEUE)}),
+        Panel("Duration of attempts, p95", "s", {
+            "{{queue}} {{function}}": quantile(0.95, "redbroker_client_job_seconds", "queue, function", QUEUE)}),
         Panel("Records that could not be sent", "short", {
             "{{topic}}": rate("redbroker_client_records_failed_total", "topic", f"{TOPIC}, {INSTANCE}")}),
         Panel("Longest-running handler", "s", {
@@ -332,6 +340,7 @@ DASHBOARDS: dict[str, list[Panel]] = {
     ],
 }  # fmt: skip
 
+RUNNING = kept("redbroker_queue_running_seconds")
 WAITING = kept("redbroker_share_waiting_seconds")
 KEPT_LIMIT = f"(({kept('redbroker_redis_memory_max_bytes')} > 0) or {kept('redbroker_redis_memory_system_bytes')})"
 FILES_OK = [f"redbroker_redis_{what}_ok" for what in ("aof", "aof_rewrite", "snapshot")]
@@ -424,6 +433,8 @@ ALERTS = [
           "Group {{ $labels.group }} has lag, but has committed nothing for ten minutes."),
     Alert("QueueFallsBehind", f"max by (group) ({WAITING}) > 300", "10m", "warning",
           "Jobs of queue {{ $labels.group }} wait for {{ $value | humanizeDuration }}."),
+    Alert("JobRunsTooLong", f"max by (group) ({RUNNING}) > 1800", "3m", "warning",
+          "A job of queue {{ $labels.group }} runs for {{ $value | humanizeDuration }}."),
     Alert("DeadLettersArrive",
           f"sum by (topic) ({DEAD_GROWN}) > 0 or sum by (topic) ({DEAD_FIRST}) > 0", "0m", "warning",
           "Members of a share group could not handle records, which are now in topic {{ $labels.topic }}."),

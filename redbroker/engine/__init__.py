@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.workers import Workers
     from redbroker.engine.redis.checks import Finding
     from redbroker.engine.redis.storage import RedisStorage
+    from redbroker.engine.shares.activity import Activity
     from redbroker.engine.shares.dead_letters import DeadLetters
     from redbroker.engine.shares.delayed import Delayed
     from redbroker.engine.shares.results import Results
@@ -84,6 +85,7 @@ class Engine:
     dead_letters: DeadLetters
     delayed: Delayed
     results: Results
+    activity: Activity
     status: ClusterStatus
     pressure: Pressure
     janitor: Janitor

@@ -36,6 +36,7 @@ from redbroker.engine.redis.in_sync_copies import InSyncCopies
 from redbroker.engine.redis.inspection import inspect
 from redbroker.engine.redis.replica_counts import ReplicaCounts
 from redbroker.engine.redis.rights import check_rights
+from redbroker.engine.shares.activity import Activity
 from redbroker.engine.shares.dead_letters import DeadLetters
 from redbroker.engine.shares.delayed import Delayed
 from redbroker.engine.shares.results import Results
@@ -203,6 +204,7 @@ async def assemble(
         offsets=offsets,
         shares=shares,
         share_offsets=ShareOffsets(groups, shares, topics),
+        activity=Activity(storage, pressure, settings.key_prefix),
         delayed=Delayed(shares, pressure),
         results=Results(storage, announcements, settings, lambda name, slot: durability.copies(topics.get(name), slot)),
         lags=Lags(groups, offsets, shares, topics, log, status),

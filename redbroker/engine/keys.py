@@ -104,6 +104,8 @@ Group: rb:{g:NAME}:…
     offset_transactions  hash  as `transactions` of a partition
     pending_offsets  hash  for open transactions: <producer id> <partition> -> an entry as in `offsets`,
                            and <producer id> -> "<partition>\\n …", the partitions that it has there
+    activity_<PART>        hash  of a queue: name -> "<time> <text>", see jobs/activity.py; it expires
+    activity_<PART>_times  zset  these names, scored by the time
 
 
 Transactional id: rb:{x:ID}:…
@@ -322,6 +324,11 @@ class GroupKeys:
         self.wake = f"{stem}wake".encode()
         self.offset_transactions = f"{stem}offset_transactions".encode()
         self.pending_offsets = f"{stem}pending_offsets".encode()
+
+    def activity(self, *parts: str) -> tuple[bytes, ...]:
+        """The texts and the times of parts of a queue's activity."""
+        stem = self.head.removesuffix(b"head")
+        return tuple(stem + f"activity_{part}{end}".encode() for part in parts for end in ("", "_times"))
 
     @property
     def earlier_state(self) -> tuple[bytes, ...]:

@@ -1,6 +1,6 @@
 """Cancels jobs, or lets them start now. All that belongs to a job changes: its record, its unique text, its result.
 
-An operator names a job by its unique text, by its id, or by its record: `mails:0@42`. A schedule has its own name.
+An operator names a job by its unique text, by its id, or by its record: `mails:0:42`. A schedule has its own name.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 STORE_S = 60.0
 """Calls that fail are not repeated for longer. After two minutes, a job could be stored twice."""
-RECORD = re.compile(r"(.+):(\d{1,9})@(\d{1,18})", re.ASCII)
+RECORD = re.compile(r"(.+):(\d{1,9}):(\d{1,18})", re.ASCII)
 AT_ONCE = 200
 
 Changed = Literal["done", "running", "unknown"]
@@ -94,7 +94,7 @@ class QueueChanges:
         if (job.key or record.offset < 0) and await self._take_out(job.topic, record.partition, job.key, id):
             return "done"
         outcome = "finished" if record.offset < 0 else await self._change("cancel", job)
-        return "unknown" if outcome in ("finished", "changed") else outcome
+        return "done" if outcome == "done" else "running" if outcome == "running" else "unknown"
 
     async def cancel_unique(self, unique: str, topics: Iterable[Topic]) -> bool:
         """Cancel a job that does not run, or delete a schedule, with this text. Returns whether there was one."""
@@ -166,7 +166,7 @@ class QueueChanges:
             return "unknown"
         if job.record.offset >= 0:
             outcome = await self._change("run", job)
-            return "unknown" if outcome in ("finished", "changed") else outcome
+            return "done" if outcome == "done" else "running" if outcome == "running" else "unknown"
         id, number, now_ms = id_of(job.record), job.record.partition, await engine.delayed.now_ms(job.topic)
         batch = await engine.delayed.waiting_batch(Place(job.topic, number, id)) or b""
         if not (

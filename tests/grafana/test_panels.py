@@ -169,6 +169,7 @@ FIRING = [
     ("LoginsFail", ['redbroker_audit_events_total{event="login_failed", instance="a"} 0+5x40'], 9),
     ("RequestsDenied", ['redbroker_audit_events_total{event="denied", instance="a"} 0+5x40'], 20),
     ("QueueFallsBehind", ['redbroker_share_waiting_seconds{group="g", partition="0"} 0+60x40'], 30),
+    ("JobRunsTooLong", ['redbroker_queue_running_seconds{group="g"} 0+60x40'], 38),
     ("DeadLettersArrive", ['redbroker_partition_end_offset{topic="dlq.t"} 0x5 1x20'], 8),
     ("GroupLagsBehind", ['redbroker_group_lag_seconds{group="g", partition="0"} 0+60x40'], 30),
     (

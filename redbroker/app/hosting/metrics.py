@@ -14,13 +14,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping
 from concurrent.futures import CancelledError
+from itertools import accumulate
 from typing import Any
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from redbroker.app.hosting.host import Host
+from redbroker.app.jobs.reporter import BOUNDS_S
 from redbroker.app.streams.metrics import stream_metrics
 from redbroker.base.background import running_loop
 
@@ -116,7 +118,21 @@ class AppMetrics(Collector):
                 for key, metric in (counters | gauges).items():
                     metric.add_metric(labels, each[key])
         streams = stream_metrics(None if values is None else values[0]["streams"])
-        return [up, healthy, sent, failed, *counters.values(), *gauges.values(), *streams]
+        functions = function_metrics([] if values is None else values[0]["queues"])
+        return [up, healthy, sent, failed, *counters.values(), *gauges.values(), *functions, *streams]
+
+
+def function_metrics(queues: Iterable[Mapping[str, Any]]) -> list[Metric]:
+    """The attempts at jobs. The function of a queue with one worker is empty."""
+    labels = ("queue", "function")
+    failed = CounterMetricFamily("redbroker_client_job_failures", "Attempts at jobs that failed.", labels=labels)
+    seconds = HistogramMetricFamily("redbroker_client_job_seconds", "Duration of attempts at jobs.", labels=labels)
+    for queue in queues:
+        for each in queue["functions"]:
+            buckets = list(zip((*map(str, BOUNDS_S), "+Inf"), accumulate(each["durations"]), strict=True))
+            failed.add_metric((queue["queue"], each["function"]), each["failed"])
+            seconds.add_metric((queue["queue"], each["function"]), buckets, each["total_s"])
+    return [failed, seconds]
 
 
 def as_subscription(queue: Mapping[str, Any]) -> dict[str, Any]:

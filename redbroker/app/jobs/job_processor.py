@@ -12,6 +12,7 @@ The job remains locked until one of these is done. So if this process dies, anot
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import logging
 from collections.abc import Callable
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.own_process import OwnProcesses
+    from redbroker.app.jobs.reporter import Attempts, Reporter
     from redbroker.app.jobs.worker import Worker
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
@@ -74,6 +76,7 @@ class Callee(NamedTuple):
     signature: Signature | None
     encode: Callable[[Any], bytes]  # what the handler returns
     can_stop: bool
+    ended: Attempts
 
 
 class JobProcessor:
@@ -81,17 +84,17 @@ class JobProcessor:
 
     def __init__(
         self, queue: QueueOptions, worker: Worker, sender: Sender, results: Results, chain: Chain,
-        processes: OwnProcesses,
+        processes: OwnProcesses, reporter: Reporter,
     ) -> None:  # fmt: skip
         self._queue, self._sender, self._results, self._chain = queue, sender, results, chain
         self._counts, self._tracebacks = chain.counts, chain.tracebacks
-        self._callees = dict[str, Callee]()
+        self._reporter, self._now_s, self._callees = reporter, sender.clock.now_s, dict[str, Callee]()
         for name, each in worker.targets.items():
             in_child = processes.functions.get((queue.name, name))
             handler = chain.handler(each.function, each.timeout_s, Job, each.signature, in_child)
             encode = bytes if in_child else functools.partial(encode_result, kind=result_type(each.function))
-            can_stop = handler.is_async or each.own_process
-            self._callees[name] = Callee(name, handler, each.retry, each.signature, encode, can_stop)
+            can_stop, ended = handler.is_async or each.own_process, reporter.attempts[name]
+            self._callees[name] = Callee(name, handler, each.retry, each.signature, encode, can_stop, ended)
         self._by_head = {each.signature.head: each for each in self._callees.values() if each.signature}
         self._only = self._callees.get(ONLY)
         self._unknown = dict[str, int]()  # why calls were unknown, and when that was first so
@@ -129,6 +132,7 @@ class JobProcessor:
         if handler.needs_context:
             context = Job(record, job.attempt, callee.name)
             context.followed = attempt
+        began_s = self._now_s()
         try:
             if attempt is None:
                 await handler.run(value, context)
@@ -142,9 +146,13 @@ class JobProcessor:
             job.finish("return")
             raise
         except Exception as error:
+            callee.ended.add(self._now_s() - began_s, failed=True)
             record_error(span, error)
             await self._failed(job, attempt, callee.retry, error)
             return
+        callee.ended.add(self._now_s() - began_s)
+        if job.attempt > 1:
+            self._reporter.note_error(job, "")
         if attempt is not None:
             await attempt.end(callee.encode(result))
         self._counts.handled += 1
@@ -167,10 +175,13 @@ class JobProcessor:
         if isinstance(error, UnknownCall) and self._may_be_known_soon(job, str(error)):
             self._returned, self._returned_ms = self._returned + 1, self._sender.clock.now_ms()
             seconds = self._returned // 1000  # neighbours with the same pause are stored together
+            self._reporter.note_error(job, str(error))
             job.finish("return", min(UNKNOWN_PAUSE_MS + 1000 * seconds, UNKNOWN_PAUSE_MS_MAX))
         elif attempt is not None and not await attempt.begin(job.attempt):
             job.finish()
         else:
+            with contextlib.suppress(ValueError, KeyError, TypeError):  # without its function, only the queue counts it
+                (self._only or self._callees[function_of(job.record.value)]).ended.add(0.0, failed=True)
             await self._failed(job, attempt, self._queue.retry, error)
 
     def _may_be_known_soon(self, job: LockedJob, reason: str) -> bool:
@@ -188,6 +199,7 @@ class JobProcessor:
             pause_ms = error.delay_ms
         elif retry.again(attempt, error) and not isinstance(error, BrokenBatchError):
             pause_ms = round(retry.pause_s(attempt) * 1000)
+        self._reporter.note_error(job, "" if pause_ms is None else cause_of(error) + line_of(error))
         if followed is not None and not await followed.failed(cause_of(error), pause_ms):
             log.info("%s was cancelled while it ran.", job.name)
             await followed.end(None)

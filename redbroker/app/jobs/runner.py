@@ -28,6 +28,7 @@ from redbroker.app.jobs.levels import Turns
 from redbroker.app.jobs.locked_partition import LockedJob, LockedPartition
 from redbroker.app.jobs.membership import ShareMembership
 from redbroker.app.jobs.records import BatchDecoder
+from redbroker.app.jobs.reporter import Reporter
 from redbroker.app.jobs.scheduler import Scheduler
 from redbroker.base.background import Tasks, stop
 from redbroker.base.earlier_names import logger_name
@@ -76,8 +77,14 @@ class QueueRunner(Runner):
         if wrong := worker.check_annotation(queue.value_type):
             log.error("Queue %r: %s", queue.name, wrong)
         self._chain = Chain(queue.name, queue.name, clock, self._is_cancelled, instance.failures, hooks)
-        self.processor = JobProcessor(queue, worker, sender, engine.results, self._chain, processes)
         self.membership = ShareMembership(engine, queue.name, queue.topics, config.client_id, self._repartitioned)
+        self._waiting: deque[LockedJob] = deque()
+        self._running: set[LockedJob] = set()
+        self.reporter = Reporter(
+            engine.activity, clock, queue.name, self.membership.member_id, worker.targets, self._running,
+            lambda: bool(self._running or self._waiting),
+        )  # fmt: skip
+        self.processor = JobProcessor(queue, worker, sender, engine.results, self._chain, processes, self.reporter)
         self._limits = queue.limits(*worker.attempts)
         self._rules = ShareRules(self._limits, committed=True)
         self._decoder = BatchDecoder(config.batch_bytes_max)
@@ -93,8 +100,6 @@ class QueueRunner(Runner):
         self._levels: list[list[tuple[Topic, int]]] = [[] for _ in queue.levels]  # the partitions of each priority
         self._turns, self._reads = Turns(len(queue.levels)), Counter[int]()  # reads of each priority
         self._partitions: dict[tuple[bytes, int], LockedPartition] = {}
-        self._waiting: deque[LockedJob] = deque()
-        self._running: set[LockedJob] = set()
         self._suspect: LockedJob | None = None
         """A job in its last attempt whose process has died before. It may kill this one, too: so until it is finished,
         this process locks no other jobs, which would lose an attempt."""
@@ -131,6 +136,7 @@ class QueueRunner(Runner):
             "handled": counts.handled,
             "retried": counts.retried,
             "dead": counts.dead,
+            "functions": self.reporter.health(),
         }
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
@@ -138,7 +144,7 @@ class QueueRunner(Runner):
         self._reading, renewing = start(self._read()), start(self._renew_regularly())
         others = [self.membership.run(), self._finished_jobs.run(), *(each.run() for each in self._schedulers)]
         self._background = [start(each, stops=False) for each in others]
-        return [self._reading, renewing, *self._background]
+        return [self._reading, renewing, start(self.reporter.run()), *self._background]
 
     # --- for tests without a server ------------------------------------------------------------------------------
 
@@ -243,6 +249,7 @@ class QueueRunner(Runner):
                 break
         if found:
             self._locked.set()
+            self.reporter.locked.set()
             self._start()
         elif errors:
             if not errors[0].retriable:
@@ -428,5 +435,6 @@ class QueueRunner(Runner):
             async with timeout(LAST_CALLS_S):
                 for each in self._partitions.values():
                     await each.flush()
+                await self.reporter.report()
         for each in self._partitions.values():
             await each.close()

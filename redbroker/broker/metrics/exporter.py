@@ -30,12 +30,14 @@ from redbroker.engine.log.log import values
 from redbroker.engine.slots import key_slot
 from redbroker.engine.storage_url import free_disk_bytes
 from redbroker.engine.tier.status import tier_status
+from redbroker.jobs.activity import running_of
 from redbroker.machines.transaction import Transaction
 from redbroker.metrics import Text, labelled
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import Broker
     from redbroker.engine import Engine
+    from redbroker.engine.groups.lag import GroupLag
     from redbroker.engine.health.status import MasterStatus
     from redbroker.engine.metadata.topic import Topic
     from redbroker.machines.quorum.report import QuorumReport
@@ -45,7 +47,7 @@ log = logging.getLogger("redbroker.broker.exporter")
 
 MISSING_MS = 86_400_000
 """For so long, a killed worker counts as missing. The console and `redbroker doctor` remember it for longer."""
-TRANSACTIONS_AT_ONCE = 100
+AT_ONCE = 100
 VOTERS_SHARE = 0.25
 """How much of `metrics_timeout_ms` a voter that does not respond can take."""
 NUMBERS = re.compile(r"[0-9a-f-]{8,}|\d+")
@@ -249,6 +251,10 @@ async def read_state(broker: Broker, led: Sequence[tuple[Topic, int]]) -> bytes:
     lags = await engine.lags.read(groups, partitions_max=settings.metrics_partitions_max)
     readable = {name: each for name, each in zip(groups, lags, strict=True) if not isinstance(each, KafkaError)}
     write_groups(text, readable, kafka_names=settings.metrics_kafka_names)
+    text.gauge(
+        "redbroker_queue_running_seconds", "How long the oldest job runs that a process of the SDK has.",
+        await oldest_jobs(engine, readable),
+    )  # fmt: skip
     write_transactions(text, await open_transactions(engine, different(ids, settings.metrics_groups_max)))
     text.gauge(
         "redbroker_metrics_left_out", "Partitions, groups and others without metrics, because of the limits.",
@@ -264,10 +270,28 @@ async def read_state(broker: Broker, led: Sequence[tuple[Topic, int]]) -> bytes:
     return text.encode()
 
 
+async def oldest_jobs(engine: Engine, groups: Mapping[str, GroupLag]) -> list[tuple[str, float]]:
+    """For how many seconds the oldest job of each share group runs, by its labels."""
+    holders = dict[str, set[str]]()
+    for name, group in groups.items():
+        for lag in group.partitions.values():
+            if not isinstance(lag, KafkaError) and lag.backlog:
+                holders.setdefault(name, set()).update(lag.backlog.members)
+    found = []
+    for some in portions(list(holders), AT_ONCE):
+        for name, told in zip(
+            some, await values(running_of(engine, each, holders[each]) for each in some), strict=True
+        ):
+            if not isinstance(told, KafkaError):
+                oldest_s = max((seconds for each in told.values() for seconds in each.jobs.values()), default=0.0)
+                found.append((labelled(group=name), oldest_s))
+    return found
+
+
 async def open_transactions(engine: Engine, names: Sequence[str]) -> list[float]:
     """For how many seconds each open transaction of these transactional ids has been open."""
     found = []
-    for some in portions(names, TRANSACTIONS_AT_ONCE):
+    for some in portions(names, AT_ONCE):
         for name, known in zip(some, await values(map(engine.transactions.get, some)), strict=True):
             if isinstance(known, Transaction) and known.is_open:
                 found.append(known.open_ms(engine.transactions.now_ms(name)) / 1000)

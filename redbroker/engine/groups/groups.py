@@ -34,6 +34,7 @@ from redbroker.engine.groups.pauses import Pauses
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import values
 from redbroker.engine.scripts import script
+from redbroker.engine.shares.activity import LIMITS
 from redbroker.machines.assigned_group import AssignedGroup, HeartbeatResponse
 from redbroker.machines.classic_group import ClassicGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
@@ -256,7 +257,7 @@ class Groups:
         keys = self._cached(name).keys
         names = (
             keys.state, keys.head, keys.sessions, keys.beats, keys.assignment, keys.offsets, keys.wake,
-            keys.pending_offsets,
+            keys.pending_offsets, *keys.activity(*LIMITS),
         )  # fmt: skip
         if await self.write(name, "delete_group", names, (unused, version)):
             await self.remove_from_list(name)

@@ -204,6 +204,16 @@ class Delayed:
             if batch is not None  # otherwise it is in the log
         ]
 
+    async def after(self, topic: Topic, number: int, due_ms: int, id: str, count: int) -> list[tuple[int, str]]:
+        """The times and ids of up to `count` records that wait for their time: those after this time and id."""
+        found = await self._storage.run(
+            script("list_delayed"), (self._keys(topic, number).delayed,), (due_ms, id, count)
+        )
+        return [
+            (int(float(time_ms)), member[:ID_CHARACTERS].decode())
+            for member, time_ms in zip(found[::2], found[1::2], strict=True)
+        ]
+
     # --- schedules -----------------------------------------------------------------------------------------------
 
     async def schedules(self, topic: Topic) -> dict[str, Schedule]:

@@ -137,13 +137,18 @@ class ShareState(NamedTuple):
 
 
 class HeldRange(NamedTuple):
-    """Records in flight: see `lua/lib/share_ranges.lua`. `member` has locked them until `due_ms`, or is empty."""
+    """Records in flight: see `lua/lib/share_ranges.lua`. `member` has locked them until `due_ms`, or is None."""
 
     first_offset: int
     last_offset: int
     attempts: int
     due_ms: int
-    member: str
+    member: str | None
+
+
+def member_of(owner: bytes) -> str | None:
+    """The member that has locked a range. It is empty for dead letters that are being copied."""
+    return "" if owner.startswith(DEAD_LETTER) else owner[1:].decode() or None
 
 
 class SharePartition:
@@ -242,7 +247,7 @@ class SharePartition:
         first, end, in_flight, locked, *waiting = await self._shares.storage.run(script("describe_share"), names, args)
         counts = Counter[str]()
         for owner, count in zip(locked[::2], locked[1::2], strict=True):
-            counts["" if owner.startswith(DEAD_LETTER) else owner[1:].decode()] += count
+            counts[member_of(owner) or ""] += count
         return ShareState(first, end, in_flight, counts, *waiting)
 
     async def first_unfinished(self) -> int:
@@ -273,13 +278,16 @@ class SharePartition:
         return min(known, end), joined
 
     async def held(self, offset: int, count: int) -> list[HeldRange]:
-        """Up to `count` ranges in flight, those that begin at an offset or later. Dead letters are finished."""
-        key = self.keys.held
-        found = await self._shares.storage.call(key, "ZRANGEBYSCORE", key, offset, "+inf", "LIMIT", 0, count)
+        """Up to `count` ranges in flight with this offset or later ones, and perhaps one more."""
+        key, call = self.keys.held, self._shares.storage.call
+        around, later = await asyncio.gather(
+            call(key, "ZREVRANGEBYSCORE", key, offset, "-inf", "LIMIT", 0, 1),
+            call(key, "ZRANGEBYSCORE", key, f"({offset}", "+inf", "LIMIT", 0, count),
+        )
         return [
-            HeldRange(int(first), int(last), int(attempts), int(due_ms), owner[1:].decode(errors="replace"))
-            for first, last, attempts, due_ms, owner in (each.split(b" ", 4) for each in found)
-            if not owner.startswith(DEAD_LETTER)
+            HeldRange(int(first), int(last), int(attempts), int(due_ms), member_of(owner))
+            for first, last, attempts, due_ms, owner in (each.split(b" ", 4) for each in (*around, *later))
+            if int(last) >= offset
         ]
 
     async def cancelled(self, first: int, last: int) -> set[int]:

@@ -115,7 +115,7 @@ async def test_a_job_that_is_deleted_or_skipped(jobs: Queue[str], delay: float |
 
     assert "Workers with Kafka's clients store none" in await reason(await send(), lambda: end("accept"))
     assert "Workers with Kafka's clients store none" in await reason(await send(), lambda: end("reject"))
-    assert "`redbroker group reset` skips jobs" in await reason(await send(), lambda: share.move(3))
+    assert "`redbroker group seek` skips jobs" in await reason(await send(), lambda: share.move(3))
     assert "it was deleted" in await reason(await send(), lambda: engine.log.trim([(topic, 0, 4)]))
     assert "its topic was deleted" in await reason(await send(), lambda: engine.topics.delete("jobs"))
 

@@ -144,6 +144,7 @@ async def test_a_job_that_no_version_knows_fails_after_an_hour(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(job_processor, "UNKNOWN_PAUSE_MS", 600_000)
+    monkeypatch.setattr(job_processor, "UNKNOWN_PAUSE_MS_MAX", 600_000)
     app = RedBroker()
     known = app.queue("work").function(name="known")(lambda: None)
     async with app.test() as t:

@@ -539,7 +539,7 @@ async def test_finished_jobs_are_deleted_after_keep_and_others_never() -> None:
         await t.advance(1800)
         assert len(await t.records("emails")) == 3
         await t.advance(3600)
-        assert await t.sent("emails") == [Email("bob"), Email("eve")]
+        assert await t.sent("emails") == [Email("bob")]  # it keeps no later job
         await t.advance(86400)
         assert await t.sent("emails") == []
         assert len(await t.records("emails.dlq")) == 1

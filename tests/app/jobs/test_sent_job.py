@@ -213,7 +213,7 @@ async def test_a_job_counts_as_running_only_while_a_process_has_it(
         await asyncio.sleep(2 * dies)
         assert (await jobs[0].status()).state == "running"
     assert await web.job(jobs[1].id).cancel()
-    await reaches(web, jobs[0].id, "retrying")
+    await reaches(web, jobs[0].id, "retrying" if dies else "waiting")  # a stop takes no attempt
     await reaches(web, jobs[1].id, "cancelled")
     with pytest.raises(JobError, match="was cancelled"):
         await web.job(jobs[1].id).result(3)

@@ -121,6 +121,11 @@ spec:
           for: 10m
           labels: {severity: warning}
           annotations: {summary: "Jobs of queue {{ $labels.group }} wait for {{ $value | humanizeDuration }}.", runbook: docs/operating.md#queuefallsbehind}
+        - alert: JobRunsTooLong
+          expr: "max by (group) (last_over_time(redbroker_queue_running_seconds[2m])) > 1800"
+          for: 3m
+          labels: {severity: warning}
+          annotations: {summary: "A job of queue {{ $labels.group }} runs for {{ $value | humanizeDuration }}.", runbook: docs/operating.md#jobrunstoolong}
         - alert: DeadLettersArrive
           expr: "sum by (topic) (max by (topic, partition) (redbroker_partition_end_offset{topic=~\"dlq[.].+\"}) - min by (topic, partition) (min_over_time(redbroker_partition_end_offset{topic=~\"dlq[.].+\"}[10m]))) > 0 or sum by (topic) (max_over_time((max by (topic, partition) (redbroker_partition_end_offset{topic=~\"dlq[.].+\"}) unless max by (topic, partition) (last_over_time(redbroker_partition_end_offset{topic=~\"dlq[.].+\"}[1h] offset 2m)) and on () (group((up{job=\"redbroker\"} offset 4m) == 1) or absent(up{job=\"redbroker\"})))[10m:30s])) > 0"
           for: 0m

@@ -1,0 +1,60 @@
+"""What the processes of a queue tell operators: `engine.activity`. `redbroker/jobs/activity.py` reads the texts.
+
+No job depends on it. So it has limits, expires, is not stored while Redis is too full, and a failover may lose it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from redbroker.engine.keys import GroupKeys
+from redbroker.engine.scripts import script
+
+if TYPE_CHECKING:
+    from redbroker.engine.health.pressure import Pressure
+    from redbroker.engine.storage import Storage
+
+Part = Literal["functions", "running", "errors"]
+LIMITS: Mapping[Part, tuple[int, int]] = {
+    "functions": (3_900_000, 1_000), "running": (3_900_000, 1_000), "errors": (7 * 86_400_000, 5_000),
+}  # fmt: skip
+"""For how many ms a part keeps a text, and how many it keeps."""
+
+
+class Told(NamedTuple):
+    """A text, and when Redis has stored it."""
+
+    time_ms: int
+    text: bytes
+
+
+class Activity:
+    """Texts by queue, part and name. All calls can be repeated, and raise KafkaError."""
+
+    def __init__(self, storage: Storage, pressure: Pressure, prefix: str) -> None:
+        self._storage, self._pressure, self._prefix = storage, pressure, prefix
+
+    async def store(self, queue: str, part: Part, texts: Mapping[str, bytes]) -> None:
+        """Store texts, and delete those that are empty."""
+        keys = GroupKeys(self._prefix, queue)
+        if any(texts.values()) and (rejection := self._pressure.rejection(keys.head)):
+            raise rejection
+        words = (*LIMITS[part], *(word for each in texts.items() for word in each))
+        await self._storage.run(script("store_activity"), (keys.head, *keys.activity(part)), words)
+
+    async def read(self, queue: str, part: Part, names: Sequence[str] | None = None) -> dict[str, Told]:
+        """The texts with these names, or all."""
+        key, _ = GroupKeys(self._prefix, queue).activity(part)
+        if names is None:
+            found = await self._storage.call(key, "HGETALL", key)
+            names, values = [each.decode() for each in found[::2]], found[1::2]
+        else:
+            values = await self._storage.call(key, "HMGET", key, *names) if names else []
+        parts = {name: value.partition(b" ") for name, value in zip(names, values, strict=True) if value}
+        return {name: Told(int(time_ms), text) for name, (time_ms, _, text) in parts.items()}
+
+    async def now_ms(self, queue: str) -> int:
+        """The time of the Redis server that has the texts."""
+        seconds, microseconds = map(int, await self._storage.call(GroupKeys(self._prefix, queue).head, "TIME"))
+        return seconds * 1000 + microseconds // 1000
