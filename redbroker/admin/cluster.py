@@ -47,12 +47,16 @@ class Cluster(Protocol):
 
     settings: Settings
     caller: Caller
+    removes_delayed: bool = False
+    """Whether `remove_delayed` has an effect. Kafka's requests do not know delayed jobs."""
 
     @property
     def security(self) -> ClusterSecurity:
         """The users, ACLs and quotas."""
 
-    async def report(self, kind: str, name: str = "", **options: str) -> Any:
+    async def report(
+        self, kind: str, name: str = "", ranges: Sequence[tuple[int, int, int]] = (), **options: str
+    ) -> Any:
         """One of the reports in `reports/index.py`, about a topic, group, queue or transactional id."""
 
     # --- topics ---------------------------------------------------------------------------------------------------
@@ -117,6 +121,10 @@ class Cluster(Protocol):
 
     async def delete_records(self, topic: Topic, before: Mapping[int, int]) -> list[int | KafkaError]:
         """Delete the records before an offset of each partition. Returns the new log start offsets."""
+
+    async def remove_delayed(self, partitions: Iterable[TopicPartition], queue: str = "") -> int:
+        """Cancel the jobs that wait outside of partitions, of any queue or of this one. Returns their number."""
+        return 0
 
     # --- groups and transactions ----------------------------------------------------------------------------------
 

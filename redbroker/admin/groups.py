@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 from redbroker.admin.cluster import MovedMeanwhileError, RefusedError
 from redbroker.admin.lookups import find_topic, quoted
 from redbroker.admin.positions import Place, PlaceError, Position, exact_offsets, resolve
+from redbroker.admin.reports.queues import topic_names
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, did_you_mean
 from redbroker.base.retry_topics import retry_stems
 from redbroker.base.types import TopicPartition
@@ -98,6 +99,9 @@ async def selected(cluster: Cluster, name: str, words: Collection[str]) -> tuple
         for each, partition in committed:
             if cluster.topics().get(each) and each not in skipped:
                 found[each].add(partition)
+        if (await cluster.report("group.offsets", name) or {}).get("share") and name in cluster.topics():
+            for each in topic_names(cluster.topics(), name):  # also where no job has run yet
+                found[each] |= set(range(cluster.topics()[each].partitions))
         if not found:
             raise UsageError(f"group {name} has no committed offsets; fix: name topics with --topic")
     return {each: sorted(found[each]) for each in sorted(found)}, sorted(left_out)
@@ -125,14 +129,18 @@ async def plan_seek(
     return rows
 
 
-async def carry_out(cluster: Cluster, name: str, plan: Collection[Move]) -> None:
+def targets_of(plan: Iterable[Move]) -> dict[TopicPartition, int]:
+    """The new offsets of a plan."""
+    return {TopicPartition(row["topic"], row["partition"]): row["to"] for row in plan}
+
+
+async def carry_out(cluster: Cluster, name: str, plan: Collection[Move], *, empties: bool = False) -> None:
     """Commit the offsets of a plan: all of them, or none. A repeated call changes nothing.
 
     Raises `UsageError` if the plan no longer fits: another process has committed an offset, or retention has deleted
-    the record.
+    the record. `empties`: the plan is for "end", so a queue also loses its delayed jobs.
     """
-    rows = {TopicPartition(row["topic"], row["partition"]): row for row in plan}
-    offsets, planned = {at: row["to"] for at, row in rows.items()}, {at: row["from"] for at, row in rows.items()}
+    offsets, planned = targets_of(plan), {TopicPartition(row["topic"], row["partition"]): row["from"] for row in plan}
     await _require_movable(cluster, name, offsets)
     try:
         await exact_offsets(cluster, offsets)
@@ -144,6 +152,7 @@ async def carry_out(cluster: Cluster, name: str, plan: Collection[Move]) -> None
         if committed.get(at) not in (planned[at], to):
             raise MovedMeanwhileError(at)
     await cluster.move_offsets(name, offsets, planned, share=bool(found and found["share"]))
+    await cluster.remove_delayed(offsets if empties else (), name)
 
 
 async def seek(
@@ -155,6 +164,7 @@ async def seek(
     offsets = await exact_offsets(cluster, places)
     found = await cluster.report("group.offsets", name)
     await cluster.move_offsets(name, offsets, {}, share=bool(found and found["share"]))
+    await cluster.remove_delayed([at for at, place in places.items() if place == "end"], name)
     return offsets
 
 

@@ -16,6 +16,7 @@ from redbroker.admin.reports.applications import applications_of
 from redbroker.admin.reports.index import REPORTS
 from redbroker.admin.reports.topics import records_in_ranges
 from redbroker.admin.reports.transactions import finish
+from redbroker.admin.reports.work import queue_with
 from redbroker.admin.security import StoredSecurity
 from redbroker.base.errors import KafkaError, raised
 from redbroker.base.types import TopicPartition, portions
@@ -38,6 +39,8 @@ JOB_CHANGE_S = 10.0
 class OverRedis(Cluster):
     """The default `caller` is this process."""
 
+    removes_delayed = True
+
     def __init__(self, engine: Engine, caller: Caller | None = None) -> None:
         self.engine, self.settings = engine, engine.settings
         self.caller = caller or ThisProcess(engine.changes)
@@ -46,8 +49,10 @@ class OverRedis(Cluster):
     def security(self) -> StoredSecurity:
         return StoredSecurity(self.engine.security, self.caller)
 
-    async def report(self, kind: str, name: str = "", **options: str) -> Any:
-        return await REPORTS[kind](self.engine, Question(name, options=options))
+    async def report(
+        self, kind: str, name: str = "", ranges: Sequence[tuple[int, int, int]] = (), **options: str
+    ) -> Any:
+        return await REPORTS[kind](self.engine, Question(name, ranges, options=options))
 
     # --- topics ---------------------------------------------------------------------------------------------------
 
@@ -149,6 +154,25 @@ class OverRedis(Cluster):
             partitions = " ".join(place for place, _ in errors)
             await self.caller.changed("delete messages", failure=errors[0][1], topic=name, partitions=partitions)
         return results
+
+    async def remove_delayed(self, partitions: Iterable[TopicPartition], queue: str = "") -> int:
+        from redbroker.jobs.changes import QueueChanges
+
+        total, partitions = 0, sorted(partitions)
+        for name in dict.fromkeys(at.topic for at in partitions):
+            if (owner := await queue_with(self.engine, name)) is None or queue not in ("", owner):
+                continue
+            topic, changes, removed = topic_named(self, name), QueueChanges(self.engine, owner), 0
+            async with self.caller.changing("remove delayed jobs", topic=name) as logged:
+                for number in (at.partition for at in partitions if at.topic == name):
+                    enough = removed + await self.engine.delayed.count(topic, number)  # senders may continue
+                    while removed < enough and (some := await changes.remove_delayed(topic, number)):
+                        removed += some
+                        logged["jobs"] = str(removed)
+                if not removed:
+                    logged.clear()
+            total += removed
+        return total
 
     # --- groups, transactions and workers -------------------------------------------------------------------------
 

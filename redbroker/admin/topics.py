@@ -121,7 +121,7 @@ async def create_topic(
 
 
 async def delete_topic(cluster: Cluster, name: str) -> None:
-    """Delete a topic with its records. Show its `deletion_warnings` first."""
+    """Delete a topic with its records. Show its `effects` first."""
     cluster.caller.require_change(Right.DELETE_TOPIC, name)
     await find_topic(cluster, name)
     await cluster.delete_topic(name)
@@ -184,9 +184,13 @@ async def plan_trim(
 
 
 async def trim(
-    cluster: Cluster, before: Mapping[TopicPartition, int], *, force: bool = False
-) -> dict[TopicPartition, int]:
-    """Delete the records before these offsets. Returns the new log start offsets. A refused call deletes nothing."""
+    cluster: Cluster, before: Mapping[TopicPartition, int], *, force: bool = False,
+    emptied: Collection[TopicPartition] = (),
+) -> dict[TopicPartition, int]:  # fmt: skip
+    """Delete the records before these offsets. Returns the new log start offsets. A refused call deletes nothing.
+
+    Those of the partitions that are `emptied` also lose their delayed jobs.
+    """
     targets = defaultdict[str, dict[int, int]](dict)
     for at, offset in before.items():
         targets[at.topic][at.partition] = offset
@@ -195,6 +199,7 @@ async def trim(
         topic = await find_topic(cluster, name)
         if not force:
             require_deletable_records(topic)
+    await cluster.remove_delayed(before.keys() & emptied)
     starts = {
         TopicPartition(name, number): start
         for name, offsets in targets.items()

@@ -69,3 +69,8 @@ def _sum(text: str, units: Mapping[str, int]) -> float | None:
         whole, _, fraction = number.partition(".")
         billionths += int(whole + fraction.ljust(9, "0")) * unit
     return billionths / 10**9 if billionths % 10**9 else billionths // 10**9
+
+
+def counted(count: int, noun: str) -> str:
+    """`1 record`, `2,000 records`."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"

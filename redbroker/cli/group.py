@@ -24,6 +24,7 @@ from redbroker.cli.shared import (
     confirm,
     in_storage,
     note,
+    warn_of,
     with_cluster,
 )
 from redbroker.operations.names import check_plain
@@ -127,6 +128,8 @@ def seek(
             note(STATE_STAYS)
         note(position.note)
         rows = await groups.plan_seek(cluster, name, position, partitions)
+        offsets = groups.targets_of(rows)
+        await warn_of(cluster, "seek", name, offsets, emptied=offsets if position.kind == "end" else ())
         if name not in (known := [each.name for each in await cluster.groups()]):
             note(f"this creates the group {printable(name)}{did_you_mean(name, known)}")
         return rows
@@ -142,7 +145,7 @@ def seek(
         return
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
-    with_cluster(settings, lambda cluster: groups.carry_out(cluster, name, rows))
+    with_cluster(settings, lambda cluster: groups.carry_out(cluster, name, rows, empties=position.kind == "end"))
     print_result(output, f"moved {counted(len(rows), 'partition')} of {printable(name)}", rows)
 
 
@@ -156,22 +159,21 @@ def delete(
 ) -> None:
     """Delete groups with their committed offsets. Stop their members first."""
     from redbroker.admin.groups import delete_groups, internal_topics, offsets_of, require_deletable
-    from redbroker.admin.queues import queue_names
 
     settings = cluster_settings(storage)
 
-    async def look(cluster: Cluster) -> tuple[int, list[str]]:
+    async def look(cluster: Cluster) -> int:
         for name in groups:
             await require_deletable(cluster, name)
         offsets = sum([len(await offsets_of(cluster, name)) for name in groups])
         if any([await internal_topics(cluster, name) for name in groups]):
             note(STATE_STAYS)
-        return offsets, sorted({*groups}.intersection(await queue_names(cluster)))
+        for name in groups:
+            await warn_of(cluster, "delete group", name)
+        return offsets
 
-    offsets, queues = with_cluster(settings, look)
+    offsets = with_cluster(settings, look)
     sentence = f"delete {', '.join(groups)} with {counted(offsets, 'committed offset')}"
-    if queues:
-        sentence += f"; the workers of {', '.join(queues)} run all jobs again that are still in the topic"
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
 

@@ -9,7 +9,7 @@ import enum
 import re
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
@@ -20,6 +20,7 @@ from redbroker.operations.names import doubt_about
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
+    from redbroker.admin.effects import Change
     from redbroker.admin.over_redis import OverRedis
     from redbroker.engine import Engine
     from redbroker.settings.config import Settings
@@ -58,6 +59,14 @@ def warn(sentence: str) -> None:
     """Print a warning, unless it is empty."""
     if sentence:
         print(f"warning: {sentence}.", file=sys.stderr)
+
+
+async def warn_of(cluster: Cluster, change: Change, name: str, *offsets: Any, **more: Any) -> None:
+    """Print what a change does to jobs and state. The arguments are those of `effects`."""
+    from redbroker.admin.effects import effects
+
+    for sentence in await effects(cluster, change, name, *offsets, **more):
+        print(f"warning: {printable(sentence)}", file=sys.stderr)
 
 
 def note(sentence: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -26,6 +25,7 @@ from redbroker.cli.shared import (
     confirm,
     in_storage,
     pairs,
+    warn_of,
     with_cluster,
 )
 from redbroker.operations.wording import counted, size
@@ -172,8 +172,7 @@ def delete(
     async def look(cluster: Cluster) -> int:
         found = [await find_topic(cluster, name) for name in topics]
         for name in topics:
-            for warning in await admin.deletion_warnings(cluster, name):
-                print(f"warning: {printable(warning)}", file=sys.stderr)
+            await warn_of(cluster, "delete topic", name)
         return sum([await admin.records_in(cluster, topic) for topic in found])
 
     settings = cluster_settings(storage)
@@ -228,7 +227,9 @@ def config(
     async def work(cluster: Cluster) -> Sequence[dict[str, Any]]:
         topic = await find_topic(cluster, name)
         if changes or unset:
-            topic = await admin.alter_configs(cluster, name, changes, unset, dry_run=dry_run)
+            topic = await admin.alter_configs(cluster, name, changes, unset, dry_run=True)
+            await warn_of(cluster, "configure", name, after=topic)
+            topic = topic if dry_run else await admin.alter_configs(cluster, name, changes, unset)
         described = await admin.configs_of(cluster, topic, readable=output is Format.TEXT)
         return [
             {"config": each.name, "value": each.value, "source": each.source.name.lower().replace("_", " ")}
@@ -252,21 +253,23 @@ def trim(
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Delete the records before an offset or a time."""
+    """Delete the records before an offset or a time. With `end`, a queue also loses its delayed jobs."""
     position = Position.parse(before)
     settings = cluster_settings(storage)
 
-    async def look(cluster: Cluster) -> tuple[dict[int, int], int]:
+    async def look(cluster: Cluster) -> tuple[dict[TopicPartition, int], int]:
         topic = await find_topic(cluster, name)
         targets, lost = await admin.plan_trim(cluster, topic, position, partition or range(topic.partitions))
-        return targets, sum(lost.values())
+        offsets = {TopicPartition(name, number): to for number, to in targets.items()}
+        await warn_of(cluster, "trim", name, offsets, emptied=offsets if position.kind == "end" else ())
+        return offsets, sum(lost.values())
 
     targets, lost = with_cluster(settings, look)
     if not confirm(f"delete {counted(lost, 'record')} of {name}", yes=yes, dry_run=dry_run):
         return
 
     async def work(cluster: Cluster) -> list[dict[str, Any]]:
-        starts = await admin.trim(cluster, {TopicPartition(name, number): to for number, to in targets.items()})
+        starts = await admin.trim(cluster, targets, emptied=targets if position.kind == "end" else ())
         return [{"partition": at.partition, "start": start} for at, start in starts.items()]
 
     show(with_cluster(settings, work), output)

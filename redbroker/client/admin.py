@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Unpack
@@ -18,6 +18,7 @@ from uuid import UUID
 
 from redbroker.admin import groups, topics
 from redbroker.admin.cluster import RefusedError
+from redbroker.admin.effects import effects
 from redbroker.admin.lookups import topic_named
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Place, exact_offsets
@@ -98,8 +99,8 @@ class ClusterDescription:
 class Admin:
     """Manages topics and groups, with the rules of the command and the console.
 
-    A change that would damage data raises POLICY_VIOLATION; `force=True` makes it all the same. `storage` and settings
-    are as for a `Producer`. All methods:
+    A change that would damage data raises POLICY_VIOLATION; `force=True` makes it all the same. What a change does to
+    jobs or streams is logged as a warning. `storage` and settings are as for a `Producer`. All methods:
 
         async with Admin("redis://localhost:6379") as admin:
             await admin.create_topic("orders", 6, {"retention.ms": "604800000"}, if_not_exists=True)
@@ -172,10 +173,8 @@ class Admin:
     async def delete_topic(self, name: str) -> None:
         """Delete a topic and its records. Raises UNKNOWN_TOPIC_OR_PARTITION if there is none."""
         async with self._asking() as cluster:
-            with contextlib.suppress(KafkaError):  # an application that cannot be read is no reason to keep the topic
-                for warning in await topics.deletion_warnings(cluster, name):
-                    log.warning("%s", warning)
-            await topics.delete_topic(cluster, name)
+            with _logged(await effects(cluster, "delete topic", name)):
+                await topics.delete_topic(cluster, name)
 
     async def list_topics(self) -> dict[str, int]:
         """All topics, with their numbers of partitions."""
@@ -200,7 +199,8 @@ class Admin:
         for the topic: that one cannot start until it is reset.
         """
         async with self._asking() as cluster:
-            await topics.add_partitions(cluster, name, to, force=force)
+            with _logged(await effects(cluster, "add partitions", name)):
+                await topics.add_partitions(cluster, name, to, force=force)
 
     async def configs(self, name: str, *, defaults: bool = False) -> dict[str, str | None]:
         """The configs that are set on a topic or on all topics. With `defaults`, every config and its value."""
@@ -211,16 +211,22 @@ class Admin:
     async def alter_configs(self, name: str, configs: Mapping[str, ConfigValue | None]) -> None:
         """Set configs of a topic; None resets one to its default. Raises INVALID_CONFIG, which names the wrong one."""
         put = {config: value for config, value in configs.items() if value is not None}
+        unset = [config for config in configs if config not in put]
         async with self._asking() as cluster:
-            await topics.alter_configs(cluster, name, put, [config for config in configs if config not in put])
+            after = await topics.alter_configs(cluster, name, put, unset, dry_run=True)
+            with _logged(await effects(cluster, "configure", name, after=after)):
+                await topics.alter_configs(cluster, name, put, unset)
 
     async def trim(self, offsets: Mapping[TopicPartition, Place], *, force: bool = False) -> dict[TopicPartition, int]:
         """Delete the records before an offset; "end" deletes all present records. Returns the log start offsets.
 
-        Raises OFFSET_OUT_OF_RANGE for an offset outside of the log. A compacted topic needs `force`.
+        Raises OFFSET_OUT_OF_RANGE for an offset outside of the log. A compacted topic needs `force`. With "end", a
+        queue also loses its delayed jobs, but not its schedules.
         """
         async with self._asking() as cluster:
-            return await topics.trim(cluster, await exact_offsets(cluster, _by_partition(offsets)), force=force)
+            before, emptied = await exact_offsets(cluster, _by_partition(offsets)), _emptied(offsets)
+            with _logged(await effects(cluster, "trim", "", before, emptied=emptied)):
+                return await topics.trim(cluster, before, force=force, emptied=emptied)
 
     # --- groups ------------------------------------------------------------------------------------------------
 
@@ -248,10 +254,16 @@ class Admin:
         """Set committed offsets of a group or a queue, and return them. Raises NON_EMPTY_GROUP if it has members.
 
         Each place is an offset in the log, "start" or "end". For a time, ask `Consumer.offsets_for_times`.
-        A stream application needs `force`, and ignores these offsets: its own are stored with its state.
+        A stream application needs `force`, and ignores these offsets: its own are stored with its state. With "end", a
+        queue also loses its delayed jobs.
         """
         async with self._asking() as cluster:
-            return await groups.seek(cluster, name, _by_partition(offsets), force=force)
+            said = []
+            with contextlib.suppress(KafkaError):  # `seek` raises the error that comes first
+                to = await exact_offsets(cluster, _by_partition(offsets))
+                said = await effects(cluster, "seek", name, to, emptied=_emptied(offsets))
+            with _logged(said):
+                return await groups.seek(cluster, name, _by_partition(offsets), force=force)
 
     async def delete_group(self, name: str, *, force: bool = False) -> None:
         """Delete a group and its committed offsets. Raises NON_EMPTY_GROUP or GROUP_ID_NOT_FOUND.
@@ -259,10 +271,8 @@ class Admin:
         A stream application needs `force`, and keeps its state. A queue then runs all jobs again that are in its topic.
         """
         async with self._asking() as cluster:
-            is_queue = name in cluster.topics() and name in [each.name for each in await cluster.groups(("share",))]
-            await groups.delete_groups(cluster, [name], force=force)
-        if is_queue:
-            log.warning("The workers of %s run all jobs again that are still in the topic.", name)
+            with _logged(await effects(cluster, "delete group", name)):
+                await groups.delete_groups(cluster, [name], force=force)
 
     # --- cluster -----------------------------------------------------------------------------------------------
 
@@ -293,6 +303,18 @@ class Admin:
             if missing := re.fullmatch(r"there (is no .*?)(; `redbroker \w+ list`.*)?", error.message, re.DOTALL):
                 raise KafkaError(error.code, f"There {missing[1]}{'.' if missing[2] else ''}") from None
             raise
+
+
+@contextlib.contextmanager
+def _logged(sentences: list[str]) -> Iterator[None]:
+    """Log the effects of a change, unless it fails."""
+    yield
+    for each in sentences:
+        log.warning("%s", each)
+
+
+def _emptied(offsets: Mapping[TopicPartition, Place]) -> list[TopicPartition]:
+    return [at for at, place in _by_partition(offsets).items() if place == "end"]
 
 
 def _by_partition(offsets: Mapping[TopicPartition, Place]) -> dict[TopicPartition, Place]:

@@ -139,5 +139,5 @@ def test_what_waits_for_its_time_is_shown_and_cancelled(storage: Server) -> None
 def test_deleting_the_group_of_a_queue_has_a_warning(storage: Server) -> None:
     with running(mailer(storage, works=False)):
         pass
-    shown = command("group", "delete", "mails", "--dry-run").out
-    assert "the workers of mails run all jobs again that are still in the topic" in shown
+    shown = command("group", "delete", "mails", "--dry-run").err
+    assert "The workers of mails run all jobs again that are still in the topic: 0 finished jobs of mails." in shown

@@ -46,8 +46,10 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
     def security(self) -> PortSecurity:
         return PortSecurity(self.connection)
 
-    async def report(self, kind: str, name: str = "", **options: str) -> Any:
-        return await self.connection.report(kind, name, (), **options)
+    async def report(
+        self, kind: str, name: str = "", ranges: Sequence[tuple[int, int, int]] = (), **options: str
+    ) -> Any:
+        return await self.connection.report(kind, name, ranges, **options)
 
     async def applications(self) -> Collection[str]:
         return ()

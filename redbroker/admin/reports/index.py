@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from redbroker.admin.reports import Question, groups, queues, topics, transactions
+from redbroker.admin.reports import Question, groups, queues, topics, transactions, work
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -18,6 +18,7 @@ REPORTS: Mapping[str, Callable[[Engine, Question], Awaitable[Any]]] = {
     "topic.counts": topics.counts,
     "topic.partitions": topics.partitions,
     "topic.resent": topics.resent,
+    "topic.work": work.work,
     "group.is_application": groups.is_application,
     "group.lag": groups.lag,
     "group.offsets": groups.offsets,

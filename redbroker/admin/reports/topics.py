@@ -23,7 +23,7 @@ COUNT_CALLS_MAX = 200
 
 async def bounds(engine: Engine, asked: Question) -> list[dict[str, Any]]:
     """The fields of `Bounds`, or {error_code, error_message}."""
-    topic = await _topic(engine, asked)
+    topic = await known_topic(engine, asked)
     return [
         {"error_code": each.code, "error_message": asked.shown(each.message)}
         if isinstance(each, KafkaError)
@@ -34,11 +34,16 @@ async def bounds(engine: Engine, asked: Question) -> list[dict[str, Any]]:
 
 async def counts(engine: Engine, asked: Question) -> list[int]:
     """The number of records in each of the ranges, which are in different partitions."""
-    topic = await _topic(engine, asked)
+    topic = await known_topic(engine, asked)
+    require_ranges(topic, asked)
+    return await records_in_ranges(engine, topic, asked.ranges)
+
+
+def require_ranges(topic: Topic, asked: Question) -> None:
+    """Raise INVALID_REQUEST unless the ranges are in different partitions of the topic."""
     valid = {number for number, start, _ in asked.ranges if 0 <= number < topic.partitions and start >= 0}
     if len(valid) != len(asked.ranges):
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"Each range must be in another partition of {topic.name}.")
-    return await records_in_ranges(engine, topic, asked.ranges)
 
 
 async def records_in_ranges(
@@ -54,7 +59,7 @@ async def records_in_ranges(
 
 async def bucket_bytes(engine: Engine, asked: Question) -> list[int] | None:
     """The bytes in the bucket; None if the topic is not tiered. Redis can have the newest of these records, too."""
-    topic = await _topic(engine, asked)
+    topic = await known_topic(engine, asked)
     if not topic.tiered:
         return None
     states = await engine.status.partitions([(topic, number) for number in range(topic.partitions)])
@@ -63,7 +68,7 @@ async def bucket_bytes(engine: Engine, asked: Question) -> list[int] | None:
 
 async def partitions(engine: Engine, asked: Question) -> list[dict[str, Any]]:
     """{leader, memory}: the node id of the worker, or None without any, and the bytes in Redis."""
-    topic, workers = await _topic(engine, asked), engine.workers
+    topic, workers = await known_topic(engine, asked), engine.workers
     return [
         {"leader": workers.leader(topic.name, number, asked.listener).node_id if workers.live() else None,
          "memory": memory}
@@ -73,7 +78,7 @@ async def partitions(engine: Engine, asked: Question) -> list[dict[str, Any]]:
 
 async def resent(engine: Engine, asked: Question) -> list[str]:
     """The offsets of the dead letters that were sent again, as `OffsetRanges` writes them."""
-    topic = await _topic(engine, asked)
+    topic = await known_topic(engine, asked)
     logs = [engine.log.partitions.get(topic, number) for number in range(topic.partitions)]
     return [*map(str, await asyncio.gather(*(load_resent(engine.storage, each) for each in logs)))]
 
@@ -86,7 +91,7 @@ async def configs(engine: Engine, asked: Question) -> dict[str, Any]:
         return {name: value for name, value in broker.items() if name in synonyms}
 
     return {
-        "own": dict((await _topic(engine, asked)).configs),
+        "own": dict((await known_topic(engine, asked)).configs),
         "dynamic": defaults(engine.topics.configs.broker),
         "static": defaults(static_configs(engine.settings)),
         "copies": default_copies(engine),
@@ -110,7 +115,8 @@ async def applications(engine: Engine, asked: Question) -> list[dict[str, Any]]:
     ]
 
 
-async def _topic(engine: Engine, asked: Question) -> Topic:
+async def known_topic(engine: Engine, asked: Question) -> Topic:
+    """The topic of a report."""
     topic = await engine.topics.find(asked.name)
     if topic is None:
         raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {asked.name}")

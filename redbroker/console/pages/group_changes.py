@@ -11,6 +11,7 @@ import orjson
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
+from redbroker.admin.effects import effects
 from redbroker.admin.groups import (
     Move,
     carry_out,
@@ -20,6 +21,7 @@ from redbroker.admin.groups import (
     require_no_streams,
     selected,
     snapshot,
+    targets_of,
 )
 from redbroker.admin.lookups import topic_named
 from redbroker.admin.moments import moment_ms
@@ -93,7 +95,9 @@ async def _preview(cluster: Cluster, visitor: Visitor, name: str, chosen: Mappin
         visitor.require(Right.READ_TOPIC, each)
     rows = await plan_seek(cluster, name, position, partitions)
     changes = [row["change"] or 0 for row in rows]
+    offsets = targets_of(rows)
     return {
+        "effects": await effects(cluster, "seek", name, offsets, emptied=offsets if position.kind == "end" else ()),
         "rows": rows[:ROWS_MAX], "count": len(rows), "left_out": [*filter(visitor.sees_topic, left_out)],
         "note": position.note, "again": -sum(change for change in changes if change < 0),
         "skipped": sum(change for change in changes if change > 0),
@@ -139,7 +143,7 @@ async def move(request: Request) -> Response:
     await require_no_streams(cluster, name, f"streams reset {name} --to start")
     rows = _plan(form.get("plan", ""))
     try:
-        await carry_out(cluster, name, rows)
+        await carry_out(cluster, name, rows, empties=request.query_params.get("to") == "end")
     except UsageError as error:
         return await show_seek(request, str(error))
     except KafkaError as error:
@@ -176,6 +180,7 @@ async def show_delete(request: Request) -> Response:
         request, "groups/group_delete.html", group=group, count=len(seen),
         topics=sorted({row["topic"] for row in seen}),
         lag=sum(row["lag"] for row in seen), others=len(seen) < len(committed), blocked=blocked,
+        effects=await effects(cluster, "delete group", name),
     )  # fmt: skip
 
 

@@ -9,8 +9,9 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.admin import topics
+from redbroker.admin.effects import effects
 from redbroker.admin.positions import Position
-from redbroker.admin.topics import bounds_of, deletion_warnings, plan_trim, records_in
+from redbroker.admin.topics import bounds_of, plan_trim, records_in
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
 from redbroker.console.access import Right
@@ -41,17 +42,20 @@ async def change(request: Request) -> Response:
         targets, lost = await plan_trim(cluster, topic, position, [int(text)] if text else range(topic.partitions))
     except (KafkaError, UsageError) as error:
         return await forms(request, failed="messages", error=error)
-    return await forms(
-        request, preview=[(index, target, lost[index]) for index, target in targets.items() if lost[index]]
-    )
+    offsets, empties = {TopicPartition(topic.name, index): to for index, to in targets.items()}, position.kind == "end"
+    said = await effects(cluster, "trim", topic.name, offsets, emptied=offsets if empties else ())
+    preview = [(index, to, lost[index]) for index, to in targets.items() if lost[index] or (empties and said)]
+    return await forms(request, preview=preview, effects=said, empties=empties)
 
 
-async def forms(request: Request, *, failed: str = "", error: Exception | None = None, preview: Any = None) -> Response:
+async def forms(
+    request: Request, *, failed: str = "", error: Exception | None = None, preview: Any = None, **more: Any
+) -> Response:
     """Return the forms. `failed` names the one with an `error`. `preview`: (partition, first offset kept, messages)."""
     topic, cluster, visitor = await topic_of(request), cluster_of(request), visitor_of(request)
     return page(
         request, "topics/topic_change.html", status_of(error), topic=topic, records=await records_in(cluster, topic),
-        warnings=await deletion_warnings(cluster, topic.name),
+        warnings=await effects(cluster, "delete topic", topic.name), **more,
         may_grow=visitor.changes(Right.ALTER_TOPIC, topic.name),
         may_delete=visitor.changes(Right.DELETE_TOPIC, topic.name),
         failed=failed, error=sentence_of(error), preview=preview, query=request.query_params,
@@ -77,7 +81,8 @@ async def delete_messages(request: Request) -> Response:
     require_same(topic, form)
     cluster, targets = cluster_of(request), read_targets(topic, form.get("targets", ""))
     before = await bounds_of(cluster, topic)
-    starts = await topics.trim(cluster, {TopicPartition(topic.name, number): to for number, to in targets.items()})
+    offsets = {TopicPartition(topic.name, number): to for number, to in targets.items()}
+    starts = await topics.trim(cluster, offsets, emptied=offsets if "empties" in form else ())
     deleted = sum(start - before[at.partition].log_start_offset for at, start in starts.items())
     return RedirectResponse(f"/topics/{topic.name}/change?result={deleted}", 303)
 

@@ -26,6 +26,10 @@ if TYPE_CHECKING:
 BROKER_CONFIGS_MAX = 1_000
 NONE: Mapping[str, str] = {}
 KEEP, PAUSED = "queue.keep.ms", "queue.paused"
+OF_QUEUES = {
+    "share.auto.offset.reset": "earliest", "share.partition.max.record.locks": "10000",
+    "errors.deadletterqueue.copy.record.enable": "true",
+}  # fmt: skip
 METADATA_MIN = 2_048
 DLQ_PREFIX = RULES["group_share_dlq_prefix"]
 ORDERS = (
@@ -87,6 +91,10 @@ class Configs:
     def is_paused(self, group: str) -> bool:
         """Whether the members of a share group get no records."""
         return self._groups.get(group, NONE).get(PAUSED) == "true"
+
+    def is_queue(self, group: str) -> bool:
+        """Whether the SDK has stored the configs of a group for a job queue. Versions up to 0.7 stored no `KEEP`."""
+        return KEEP in self.of_group(group) or self.of_group(group).items() >= OF_QUEUES.items()
 
     def keep_of(self, topic: str) -> tuple[str, int] | None:
         """The job queue of a topic, and how long it keeps finished jobs. None if no app has stored that."""

@@ -1,0 +1,99 @@
+"""Whose work is in a topic, and how much of it is done. `admin/effects.py` turns this into sentences."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from redbroker.admin.reports.applications import applications_with
+from redbroker.admin.reports.topics import known_topic, records_in_ranges, require_ranges
+from redbroker.base.errors import raised
+from redbroker.base.retry_topics import STEM_TOPIC_LENGTH, retry_stems
+from redbroker.base.types import TopicPartition
+from redbroker.engine.log.offset_ranges import load_resent
+from redbroker.engine.metadata.configs import queue_of
+from redbroker.machines.share_group import ShareGroup
+
+if TYPE_CHECKING:
+    from redbroker.admin.reports import Question
+    from redbroker.engine import Engine
+    from redbroker.engine.metadata.topic import Topic
+
+NUMBERS = ("open", "done", "cancelled", "delayed", "schedules")
+HELD_MAX = 200_000
+"""More ranges than a partition can have in flight."""
+
+
+async def work(engine: Engine, asked: Question) -> list[dict[str, Any]]:
+    """{kind, owner, begins_at_end} of each owner, with the `NUMBERS` of the ranges. A hidden one has only its kind.
+
+    `delayed` jobs, also due ones, and `schedules` wait outside of the topic. They count for the whole partition.
+    """
+    topic, found = await known_topic(engine, asked), list[dict[str, Any]]()
+    require_ranges(topic, asked)
+    for kind, owner in await _owners(engine, topic.name):
+        if not asked.sees_group(owner):
+            found.append({"kind": kind, "owner": None})
+            continue
+        counts, configs = Counter[str](), engine.topics.configs
+        bounds = await engine.log.bounds([(topic, number) for number, _, _ in asked.ranges], fail_fast=True)
+        for (number, start, end), log in zip(asked.ranges, map(raised, bounds), strict=True):
+            span = max(start, log.log_start_offset), min(end, log.high_watermark)
+            counts.update(await _count(engine, kind, owner, topic, number, *span))
+        at_end = configs.group_settings(owner).group_share_auto_offset_reset == "latest" and not configs.is_queue(owner)
+        found.append({"kind": kind, "owner": owner, "begins_at_end": at_end} | {each: counts[each] for each in NUMBERS})
+    return found
+
+
+async def queue_with(engine: Engine, topic: str) -> str | None:
+    """The queue whose jobs are in a topic, also if its group was deleted."""
+    for name in dict.fromkeys((topic, queue_of(topic))):
+        if engine.topics.configs.is_queue(name) or isinstance(await engine.groups.get(name), ShareGroup):
+            return name
+    return None
+
+
+async def _owners(engine: Engine, topic: str) -> list[tuple[str, str]]:
+    found = [
+        ("internal" if any(topic in part.internal for part in each.parts) else "source", each.id)
+        for each in await applications_with(engine, topic)
+    ]
+    if queue := await queue_with(engine, topic):
+        found.append(("jobs", queue))
+    elif topic.endswith(".dlq") and (queue := await queue_with(engine, topic.removesuffix(".dlq"))):
+        found.append(("letters", queue))
+    elif retry := re.fullmatch(r"(.+)\.retry-[0-9]+", topic):
+        sources = [each for each in engine.topics.all() if retry[1].startswith(f"{each[:STEM_TOPIC_LENGTH]}.")]
+        names = {each.name for each in await engine.groups.list()}
+        names = {name for name in names for each in sources if retry[1] in retry_stems(each, name)}
+        found += [("retries", name) for name in sorted(names) or [retry[1][len(each) + 1 :] for each in sources[:1]]]
+    elif not found and topic.endswith(("-changelog", "-repartition")):  # of Kafka Streams
+        names = {each.name for each in await engine.groups.list() if topic.startswith(f"{each.name}-")}
+        found += [("internal", name) for name in sorted(names, key=len)[-1:]]
+    return found
+
+
+async def _count(
+    engine: Engine, kind: str, owner: str, topic: Topic, number: int, start: int, end: int
+) -> dict[str, int]:
+    if kind == "letters":
+        resent = (await load_resent(engine.storage, engine.log.partitions.get(topic, number))).count(start, end)
+        return {"open": sum(await records_in_ranges(engine, topic, [(number, start, end)])) - resent}
+    share, at = engine.shares.of(topic, number, owner), TopicPartition(topic.name, number)
+    if kind == "jobs":
+        next_offset = (state := await share.describe()).next_offset
+    else:
+        next_offset = max((each.offset for each in (await engine.offsets.fetch(owner, [at])).values()), default=0)
+    ranges = [(number, start, min(end, next_offset)), (number, max(start, next_offset), end)]
+    read, new = await records_in_ranges(engine, topic, ranges)
+    if kind != "jobs":
+        return {"open": new, "done": read}
+    held = sum(max(0, min(last + 1, end) - max(first, start)) for first, last, *_ in await share.held(0, HELD_MAX))
+    cancelled = await share.cancelled(start, end - 1)
+    passed = sum(offset < next_offset for offset in cancelled)
+    return {
+        "open": max(0, held + new - len(cancelled) + passed), "done": max(0, read - held - passed),
+        "cancelled": len(cancelled), "delayed": state.later + state.late,
+        "schedules": 0 if number else len(await engine.delayed.schedules(topic)),
+    }  # fmt: skip
