@@ -1,7 +1,7 @@
 """Job queues: their current state, and how to cancel, start and pause their jobs.
 
 All functions for one queue raise GROUP_ID_NOT_FOUND, with a similar name if there is one. A `name` of a job is its
-unique text, its id, its record (`mails:0@42`), or the name of a schedule.
+unique text, its id, its record (`mails:0:42`), or the name of a schedule.
 """
 
 from __future__ import annotations
@@ -53,6 +53,14 @@ async def queue_snapshot(cluster: Cluster, queue: str) -> dict[str, Any]:
     return seen
 
 
+async def queue_jobs(cluster: Cluster, queue: str, state: str, after: str = "", limit: int = 50) -> dict[str, Any]:
+    """A page of the jobs in one state (`redbroker/jobs/listing.py`)."""
+    page: dict[str, Any] | None = await cluster.report("queue.jobs", queue, state=state, after=after, limit=str(limit))
+    if page is None:
+        raise await not_found(cluster, queue)
+    return page
+
+
 # --- changes ------------------------------------------------------------------------------------------------------
 
 
@@ -61,7 +69,7 @@ async def cancel_job(cluster: Cluster, queue: str, name: str) -> None:
     if await _change(cluster, queue, "cancel", name) == "running":
         raise UsageError(
             f"job {quoted(name)} runs, and cannot be stopped, because it was sent without result=; fix: wait for its"
-            f" end, or pause the queue, stop its process, and cancel the job then"
+            " end, or pause the queue, stop its process, and cancel the job then"
         )
 
 

@@ -166,6 +166,8 @@ AGES = {
     "oldest_s": "oldest",
     "next_s": "next in",
     "waiting_s": "waiting for",
+    "running_s": "running for",
+    "age_s": "age",
 }
 """Columns in seconds, with their headings."""
 

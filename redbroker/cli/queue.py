@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.logs import printable
 from redbroker.cli import dlq
 from redbroker.cli.completion import queue_names
@@ -41,6 +41,7 @@ app = typer.Typer(no_args_is_help=True, help="Show job queues, cancel or start t
 Name = Annotated[str, typer.Argument(metavar="QUEUE", autocompletion=queue_names)]
 JOB = "Its unique text, another name that `jobs` or `describe` shows, or the id from `send`."
 NONE = "no queues yet: an app creates them at its start"
+STATES = ("running", "retrying", "waiting", "delayed")
 VALUE_SHOWN = 80
 Row = Mapping[str, Any]
 
@@ -78,8 +79,8 @@ def describe(
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
-    """Show the partitions of a queue, its processes with the jobs that they run, its schedules, the next delayed jobs,
-    and the configs of its group.
+    """Show the partitions of a queue, its processes, the attempts of each function in the last hour, its schedules,
+    the next delayed jobs, and the configs of its group.
     """
     from redbroker.admin.queues import queue_snapshot
 
@@ -90,6 +91,43 @@ def describe(
         print_page(output, await read(), page)
 
     with_cluster(cluster_settings(storage), work)
+
+
+@app.command()
+def jobs(
+    name: Name,
+    state: Annotated[str, typer.Option(help=f"{', '.join(STATES)}. Default: each one.", show_default=False)] = "",
+    limit: Annotated[int, typer.Option(metavar="N", min=1, max=1_000, help="At most so many of a state.")] = 20,
+    after: Annotated[str, typer.Option(metavar="CURSOR", help="Continue a list.", show_default=False)] = "",
+    storage: StorageOption = None,
+    output: FormatOption = Format.TEXT,
+) -> None:
+    """List the unfinished jobs of a queue, with the names that `cancel` and `run` take."""
+    from redbroker.admin.queues import queue_jobs
+
+    dead = f"dead letters: redbroker dlq list {printable(name)}.dlq"
+    if state and state not in STATES:
+        raise UsageError(f"--state takes {', '.join(STATES)}, not {state!r}; for {dead}")
+    if after and not state:
+        raise UsageError("--after continues the list of one state; fix: add --state")
+
+    async def read(cluster: Cluster) -> dict[str, Row]:
+        return {each: await queue_jobs(cluster, name, each, after, limit) for each in ([state] if state else STATES)}
+
+    pages = with_cluster(cluster_settings(storage), read)
+    more = {each: page["next"] for each, page in pages.items() if page["next"] is not None}
+    if output is Format.JSON:
+        print_json({"jobs": [job for page in pages.values() for job in page["jobs"]], "next": more})
+        return
+    for each, page in pages.items():
+        if page["jobs"]:
+            console().print(job_table(each, page["jobs"]))
+        if each in more:
+            print(f"more: redbroker queue jobs {name} --state {each} --limit {limit} --after {more[each]}")
+        elif not page["jobs"]:
+            print(f"no {'more ' * bool(after)}{each} jobs")
+        if not state:
+            print(f"\n{dead}" if each == STATES[-1] else "")
 
 
 @app.command()
@@ -195,6 +233,33 @@ def summary(rows: Sequence[Row]) -> RenderableType:
     return Lines(shown, *pauses, *(f"{row['queue']}: {row['error']}" for row in rows if row["error"]))
 
 
+def job_table(state: str, jobs: Sequence[Row]) -> RenderableType:
+    """Rows of jobs/listing.py, without the columns that are empty."""
+    rows = [
+        {
+            f"{state} job": each["name"], "unique": each["unique"], "function": each["function"],
+            "arguments": short(each["arguments"]),
+            "priority": None if each["priority"] == "normal" else each["priority"],
+            "age_s": each["sent_ms"] and max(0.0, time.time() - each["sent_ms"] / 1000),
+            "next_s": seconds_until(each["due_ms"]) if each["due_ms"] and state != "waiting" else None,
+            "attempt": each["attempt"] or None, "process": each["process"], "running_s": each["running_s"],
+            "last error": short(each["error"]),
+        }
+        for each in jobs
+    ]  # fmt: skip
+    columns = [key for key in rows[0] if any(row[key] is not None for row in rows)]
+    return table([{key: row[key] for key in columns} for row in rows])
+
+
+def short(value: object) -> str | None:
+    text = None if value is None else str(value)
+    return text if text is None or len(text) <= VALUE_SHOWN else f"{text[: VALUE_SHOWN - 1]}…"
+
+
+def seconds_until(time_ms: int) -> float:
+    return max(0.0, time_ms / 1000 - time.time())
+
+
 def page(seen: Row) -> RenderableType:
     """A snapshot of admin/reports/queues.py as text."""
     from rich.console import Group as Lines
@@ -202,21 +267,21 @@ def page(seen: Row) -> RenderableType:
     from redbroker.cli.group_view import details
 
     schedules = [
-        {
-            "schedule": each["name"], "topic": each["topic"], "every": times(each),
-            "next_s": max(0.0, each["next_ms"] / 1000 - time.time()),
-        }
-        for each in seen["schedules"]
-    ]  # fmt: skip
+        {"schedule": row["name"], "topic": row["topic"], "every": times(row), "next_s": seconds_until(row["next_ms"])}
+        for row in seen["schedules"]
+    ]
     delayed = [
-        {
-            "delayed job": each["unique"] or each["id"], "next_s": max(0.0, each["due_ms"] / 1000 - time.time()),
-            "value": str(each["value"])[:VALUE_SHOWN],
-        }
-        for each in seen["next_delayed"] or ()
+        {"delayed job": row["unique"] or row["id"], "next_s": seconds_until(row["due_ms"])}
+        | {"value": short(row["value"])}
+        for row in seen["next_delayed"] or ()
+    ]
+    functions = [
+        {key: row[key] for key in ("function", "succeeded", "failed")} | {"per minute": round(row["per_minute"], 1)}
+        | {key: age(s) if (s := row[f"{key}_s"]) >= 1 else f"{s * 1000:.0f} ms" for key in ("mean", "longest")}
+        for row in seen["functions"]
     ]  # fmt: skip
     configs = [{"group config": name, "value": value} for name, value in (seen["configs"] or {}).items()]
-    more = [line for rows in (schedules, delayed, configs) if rows for line in ("", table(rows))]
+    more = [line for rows in (functions, schedules, delayed, configs) if rows for line in ("", table(rows))]
     return Lines(summary([seen]), "", *details(dict(seen)), *more)
 
 

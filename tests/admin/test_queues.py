@@ -35,13 +35,13 @@ CALLS = [
     Call("pause {q}"),
     Call("pause {q}s", refusal="there is no queue {q}s; did you mean {q}?"),
     Call("cancel {q}s text -y", refusal="there is no queue {q}s; did you mean {q}?"),
-    Call("cancel {q} {q}:0@0 -y", refusal="runs, and cannot be stopped, because it was sent without result="),
-    Call("run {q} {q}:0@0", refusal="runs already"),
-    Call("cancel {q} {q}:0@1 --dry-run"),
-    Call("cancel {q} {q}:0@1 -y", {"waiting": -1}, "cancel job {q}:0@1"),
-    Call("run {q} {q}:0@1", refusal="it may have ended"),
-    Call("cancel {q} {q}:0@99 -y", refusal="no waiting job {q}:0@99"),
-    Call("cancel {q} {q}.high:0@0 -y", {"waiting": -1}, "cancel job {q}.high:0@0"),
+    Call("cancel {q} {q}:0:0 -y", refusal="runs, and cannot be stopped, because it was sent without result="),
+    Call("run {q} {q}:0:0", refusal="runs already"),
+    Call("cancel {q} {q}:0:1 --dry-run"),
+    Call("cancel {q} {q}:0:1 -y", {"waiting": -1}, "cancel job {q}:0:1"),
+    Call("run {q} {q}:0:1", refusal="it may have ended"),
+    Call("cancel {q} {q}:0:99 -y", refusal="no waiting job {q}:0:99"),
+    Call("cancel {q} {q}.high:0:0 -y", {"waiting": -1}, "cancel job {q}.high:0:0"),
     Call("cancel {q} {delayed} -y", {"delayed": -1}, "cancel job {delayed}"),
     Call("cancel {q} {awaited} -y", {"delayed": -1}, "cancel job {awaited}"),
     Call("run {q} {awaited}", refusal="it may have ended"),
@@ -134,7 +134,9 @@ def shop(teams: Teams) -> Teams:
     return teams
 
 
-@pytest.mark.parametrize("line", ["list", "describe b.mails", "describe b.mail"])
+@pytest.mark.parametrize(
+    "line", ["list", "describe b.mails", "describe b.mail", "jobs b.mails --limit 2", "jobs b.mail"]
+)
 def test_the_output_is_the_same_as_over_redis(shop: Teams, line: str) -> None:
     def without_ages(text: str) -> str:
         text = re.sub(r'"(\w+_s|coordinator)":\s*("\S+?"|[\d.]+)|\b[\d.]+ (ms|s|m|min|h|d)\b|─', "", text)
@@ -146,18 +148,36 @@ def test_the_output_is_the_same_as_over_redis(shop: Teams, line: str) -> None:
         assert [first.code, *map(without_ages, first[1:])] == [second.code, *map(without_ages, second[1:])]
 
 
+def test_the_pages_of_jobs_have_each_job_once(shop: Teams) -> None:
+    bob, line, seen = shop.user("bob"), "queue jobs b.mails --state waiting --limit 1", list[str]()
+    while line:
+        _, _, row, *more = bob.out(line).splitlines()
+        seen.append(row.split()[0])
+        line = "".join(more).removeprefix("more: redbroker ")
+    assert seen == ["b.mails.high:0:0", "b.mails:0:1", "b.mails:0:2"]
+    found = bob.json("queue jobs b.mails --limit 2")
+    assert [(each["state"], each["arguments"]) for each in found["jobs"]] == [
+        ("running", "runs"), ("waiting", "secret 2"), ("waiting", "secret 1"), ("delayed", "secret 3"),
+        ("delayed", "secret 4"),
+    ]  # fmt: skip
+    assert found["next"].keys() == {"waiting", "delayed"}
+    assert "redbroker dlq list b.mails.dlq" in bob.error("queue jobs b.mails --state dead")
+    assert "add --state" in bob.error("queue jobs b.mails --after 1-a")
+    assert "begin at the first page" in bob.error("queue jobs b.mails --state waiting --after a.port:0:0")
+
+
 def test_a_team_sees_nothing_of_others(shop: Teams) -> None:
     alice = shop.user("alice")
     assert "b.mails" in shop.user("bob").out("queue list") and "b.mails" not in alice.out("queue list")
     assert "b.mails" not in alice.error("queue describe a.mails")
-    for line in ("describe {}", "cancel {} text -y", "run {} text", "pause {}", "resume {}", "redrive {} -y"):
+    for line in ("describe {}", "jobs {}", "cancel {} x -y", "run {} x", "pause {}", "resume {}", "redrive {} -y"):
         there, missing = (alice.error(f"queue {line.format(name)}") for name in ("b.mails", "b.nothing"))
         assert "User:alice does not have the right" in there and there == missing.replace("b.nothing", "b.mails")
 
 
 def test_each_right_opens_only_its_part(shop: Teams) -> None:
     def refused() -> dict[str, str]:
-        lines = ("describe b.mails", "cancel b.mails none -y", "run b.mails none", "resume b.mails")
+        lines = ("jobs b.mails", "cancel b.mails none -y", "run b.mails none", "resume b.mails")
         found = {line.split()[0]: re.search(r"have the right (\w+ \w+)", carol(f"queue {line}").err) for line in lines}
         return {command: right[1] for command, right in found.items() if right}
 
@@ -172,10 +192,11 @@ def test_each_right_opens_only_its_part(shop: Teams) -> None:
     seen = carol.json("queue describe b.mails")
     assert (seen["delayed"], seen["next_delayed"], seen["configs"], seen["dead_letters"]) == (3, None, None, None)
     assert "secret" not in str(seen) + carol.out("queue describe b.mails")
-    assert refused() == {"cancel": "Read Group", "run": "Read Group", "resume": "AlterConfigs Group"}
+    both = {"jobs": "Read Topic", "resume": "AlterConfigs Group"}
+    assert refused() == both | {"cancel": "Read Group", "run": "Read Group"}
 
     admin.out("acl add carol --consumer --topic b.mails --group b.mails")
-    assert refused() == {"cancel": "Read Topic", "run": "Read Topic", "resume": "AlterConfigs Group"}
+    assert refused() == both | {"cancel": "Read Topic", "run": "Read Topic"}
     admin.out("acl add carol -o read --topic b.*")
     assert refused() == {"run": "Write Topic", "resume": "AlterConfigs Group"}
     assert "secret 3" in carol.out("queue describe b.mails")

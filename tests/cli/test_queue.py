@@ -87,6 +87,11 @@ def test_a_queue_is_shown_with_its_jobs(storage: Server) -> None:
         page = command("queue", "describe", "mails")
         assert any(line.split()[:6] == ["mails", "2", "3", "1", "1", "0"] for line in page.lines)
         assert any("0 3 * * * Europe/Berlin" in line for line in page.lines)
+        assert [(each["succeeded"], each["failed"]) for each in seen["functions"]] == [(1, 1)]
+        assert any(line.split()[:5] == ["function", "succeeded", "failed", "per", "minute"] for line in page.lines)
+        jobs = command("queue", "jobs", "mails").lines
+        assert [line.split()[1] for line in jobs if line.startswith("mails:")] == [*["hang"] * 3, "fail", *["hang"] * 2]
+        assert any("ValueError: no such address" in line for line in jobs)
 
 
 def test_a_queue_without_workers_is_shown(storage: Server) -> None:
@@ -134,6 +139,19 @@ def test_what_waits_for_its_time_is_shown_and_cancelled(storage: Server) -> None
             assert "has no schedule and no waiting job" in command("queue", "cancel", "mails", name, "--yes").err
         seen = as_json("queue", "describe", "mails")
         assert seen["next_delayed"] == seen["schedules"] == []
+
+
+def test_a_pause_is_shown(storage: Server) -> None:
+    with running(mailer(storage, works=False), "\x1b[2J"):
+        pass
+    assert "no process works on mails now" in command("queue", "run", "mails", "newsletter").err
+    assert as_json("queue", "pause", "mails") == {"queue": "mails", "paused": True, "changed": True}
+    assert command("queue", "pause", "mails").out == "mails was paused already\n"
+    for words in (["list"], ["describe", "mails"], ["run", "mails", "newsletter"]):
+        assert "mails is paused" in "".join(command("queue", *words)[1:])
+    assert "\\x1b[2J" in command("queue", "jobs", "mails").out
+    assert command("queue", "resume", "mails").out == "resumed mails\n"
+    assert "paused" not in command("queue", "list").out
 
 
 def test_deleting_the_group_of_a_queue_has_a_warning(storage: Server) -> None:

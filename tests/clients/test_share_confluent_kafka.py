@@ -84,6 +84,28 @@ def test_explicit(cluster: Cluster, topic: str, group: str) -> None:
         consumer.acknowledge(again)
 
 
+def test_a_paused_queue_delivers_nothing(cluster: Cluster, topic: str) -> None:
+    """The member can finish what it has."""
+
+    async def create() -> None:
+        app = RedBroker(cluster.storage_url)
+        jobs = app.queue(topic, value=str)
+        async with app.sending():
+            await jobs.send("before")
+
+    asyncio.run(create())
+    storage = f"--storage={cluster.storage_url}"
+    with consuming(cluster, topic, topic, "implicit") as consumer:
+        assert [each.value() for each in take(consumer)] == [b"before"]
+        assert command("queue", "pause", topic, storage).code == 0
+        assert [*consumer.commit_sync().values()] == [None]
+        send(cluster, topic, "during")
+        assert not list(consumer.poll(1.0))
+        assert command("queue", "describe", topic, storage, "--format=json").json["waiting"] == 1
+        assert command("queue", "resume", topic, storage).code == 0
+        assert [(each.value(), each.delivery_count()) for each in take(consumer)] == [(b"during", 1)]
+
+
 def test_jobs_that_it_cannot_handle_become_dead_letters(
     cluster: Cluster, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,6 +26,7 @@ REPORTS: Mapping[str, Callable[[Engine, Question], Awaitable[Any]]] = {
     "group.snapshot": groups.snapshot,
     "groups.lag": groups.all_lags,
     "queue": queues.snapshot,
+    "queue.jobs": queues.jobs,
     "queues": queues.rows,
     "transaction.abortable": transactions.abortable,
     "transaction.snapshot": transactions.snapshot,

@@ -5,7 +5,8 @@ Reports about one queue are None if it does not exist.
 
     row        {queue, waiting, delayed, running, retrying, dead_letters, workers, oldest_s, paused, error}
     snapshot   a row, the snapshot of the group (groups.py), and {schedules: [{name, topic, every, tz, next_ms}],
-               next_delayed: [{due_ms, id, unique, key, value}], configs: {name: value}, functions}
+               next_delayed: [{due_ms, id, unique, key, value}], configs: {name: value},
+               functions: [{function, per_minute, succeeded, failed, mean_s, longest_s}]}
 
 `workers` is the number of processes, and `oldest_s` the age of the oldest job that is not finished. Dead letters that
 were resent do not count. `configs` are those of the group, which limit workers with Kafka's clients. If a partition
@@ -22,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.admin.reports import Question, groups
 from redbroker.admin.reports.topics import records_in_ranges
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
 from redbroker.base.logs import text_or_base64
 from redbroker.base.types import portions
 from redbroker.engine.log.log import values
@@ -79,6 +80,7 @@ async def rows_of(engine: Engine, names: Collection[str], asked: Question) -> li
 
 async def snapshot(engine: Engine, asked: Question) -> dict[str, Any] | None:
     """The current state of a queue."""
+    from redbroker.jobs.activity import functions_of
     from redbroker.jobs.timetable import times_of
 
     name = asked.name
@@ -94,10 +96,21 @@ async def snapshot(engine: Engine, asked: Question) -> dict[str, Any] | None:
     reads = all(asked.allows(Right.READ_TOPIC, topic.name) for topic in topics)
     configs = dict(sorted(engine.topics.configs.of_group(name).items()))
     return seen | await _row(engine, seen, asked) | {
-        "schedules": schedules,
+        "schedules": schedules, "functions": await functions_of(engine, name),
         "configs": configs if asked.allows(Right.DESCRIBE_CONFIGS_GROUP, name) else None,
         "next_delayed": await _next_delayed(engine, topics) if reads else None,
     }  # fmt: skip
+
+
+async def jobs(engine: Engine, asked: Question) -> dict[str, Any] | None:
+    """A page of `redbroker/jobs/listing.py`, for the options `state`, `after` and `limit`. Raises `UsageError`."""
+    from redbroker.jobs.listing import list_jobs
+
+    state, after, limit = (asked.options.get(name, "") for name in ("state", "after", "limit"))
+    if not (limit.isdecimal() and len(limit) < 10):
+        raise UsageError(f"a page cannot have {limit[:20] or 'no number of'} jobs")
+    is_queue = await exists(engine, asked.name)
+    return await list_jobs(engine, asked.name, state, after=after, limit=int(limit)) if is_queue else None
 
 
 async def _next_delayed(engine: Engine, topics: Collection[Topic]) -> list[dict[str, Any]]:

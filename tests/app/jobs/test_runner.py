@@ -18,6 +18,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.queues import cancel_job, pause_queue, queue_snapshot, resume_queue
 from redbroker.app.app import RedBroker
 from redbroker.app.jobs import runner
 from redbroker.app.jobs.job import Job
@@ -519,3 +521,35 @@ async def test_only_the_job_that_kills_its_process_becomes_a_dead_letter(valkey:
             ended += worker.of("ended")
         assert await dead() == [b"13000"]
     assert died == 3
+
+
+@pytest.mark.virtual_time
+async def test_a_pause_lets_running_jobs_finish_and_begins_no_other(valkey: Server) -> None:
+    service, operator = Service(valkey.url, concurrency=2), RedBroker(valkey.url)
+    service.slow = dict.fromkeys(range(40), 0.001) | dict.fromkeys(range(40, 60), 3)
+    async with service.app, operator.sending():
+        cluster = OverRedis(operator.connection.engine)
+        await asyncio.gather(*map(service.queue.send, range(60)))
+        await until(lambda: len(service.began) == 42)
+        assert (await queue_snapshot(cluster, "numbers"))["running"] > 2, "the process has locked jobs ahead"
+        await pause_queue(cluster, "numbers")
+        await service.queue.send(60, delay="1s")
+        await service.queue.send(61, every="2s", unique="often")
+        await asyncio.sleep(6)
+        assert len(service.began) == len(service.ended) == 42
+        await cancel_job(cluster, "numbers", "often")
+        seen = await queue_snapshot(cluster, "numbers")
+        assert (seen["running"], seen["retrying"], seen["waiting"]) == (0, 0, 18 + 1 + 3)
+
+        service.slow.clear()
+        await resume_queue(cluster, "numbers")
+        await until(lambda: len(service.ended) == 64, timeout_s=0.5)
+        assert sorted(service.began) == [(number, 1) for number in [*range(61), 61, 61, 61]]
+
+        await pause_queue(cluster, "numbers")  # while the process waits for jobs
+        await asyncio.sleep(0.5)
+        await service.queue.send(62)
+        await asyncio.sleep(2)
+        assert 62 not in service.ended
+        await resume_queue(cluster, "numbers")
+        await until(lambda: 62 in service.ended, timeout_s=0.5)
