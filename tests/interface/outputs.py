@@ -55,7 +55,11 @@ lag
 produce Orders --file {file}
 queue list
 queue describe Mails
+queue jobs Mails
+queue pause Mails
+queue resume Mails
 queue redrive Mails --yes
+queue run Mails Newsletter
 queue cancel Mails Newsletter --yes
 quota set --user Ann --produce 1MB/s
 quota list

@@ -90,7 +90,7 @@ def test_the_server_may_follow_the_command_and_a_pipe_is_read_once(teams: Teams)
     assert teams.redis.out("consume logs --grep --bootstrap-server") == "tool --bootstrap-server x\n"
 
 
-@pytest.mark.parametrize("line", ["queue list", "streams list", "doctor", "config", "topic copy a b", "tier status"])
+@pytest.mark.parametrize("line", ["streams list", "doctor", "config", "topic copy a b", "tier status"])
 def test_what_needs_redis_says_so(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     address = f"127.0.0.1:{free_port()}"
     assert "works only over Redis" in Commands(("--bootstrap-server", address)).error(line)
