@@ -74,10 +74,7 @@ async def cancel_job(cluster: Cluster, queue: str, name: str) -> None:
 
 
 async def run_job(cluster: Cluster, queue: str, name: str) -> None:
-    """End the delay of a job, or the pause before its next attempt. A schedule sends one more job.
-
-    Raises `UsageError` if there is none, or if the job runs.
-    """
+    """End the delay or the pause of a job; a schedule sends one more. Raises `UsageError` if none waits."""
     if await _change(cluster, queue, "run", name) == "running":
         raise UsageError(f"job {quoted(name)} runs already")
 

@@ -15,7 +15,7 @@ from redbroker.base.logs import printable
 from redbroker.cli import dlq
 from redbroker.cli.completion import queue_names
 from redbroker.cli.output import console, print_json, print_page, print_result, table, watch
-from redbroker.cli.running import cluster_settings
+from redbroker.cli.running import redis_first
 from redbroker.cli.shared import (
     DryRunOption,
     EveryOption,
@@ -54,7 +54,7 @@ def list_queues(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """List the queues: their jobs by state, their dead letters, and the age of the oldest unfinished job."""
-    settings = cluster_settings(storage)
+    settings = redis_first(storage)
 
     async def work(cluster: Cluster) -> None:
         read = partial(cluster.report, "queues")
@@ -90,7 +90,7 @@ def describe(
             await watch(read, page, every_s, output)
         print_page(output, await read(), page)
 
-    with_cluster(cluster_settings(storage), work)
+    with_cluster(redis_first(storage), work)
 
 
 @app.command()
@@ -114,7 +114,7 @@ def jobs(
     async def read(cluster: Cluster) -> dict[str, Row]:
         return {each: await queue_jobs(cluster, name, each, after, limit) for each in ([state] if state else STATES)}
 
-    pages = with_cluster(cluster_settings(storage), read)
+    pages = with_cluster(redis_first(storage), read)
     more = {each: page["next"] for each, page in pages.items() if page["next"] is not None}
     if output is Format.JSON:
         print_json({"jobs": [job for page in pages.values() for job in page["jobs"]], "next": more})
@@ -143,7 +143,7 @@ def cancel(
 
     A schedule in the code of an app comes back when the app starts: first remove it there.
     """
-    settings = cluster_settings(storage)
+    settings = redis_first(storage)
     if not confirm(f"cancel {job} of queue {name}", yes=yes, dry_run=dry_run):
         return
 
@@ -160,10 +160,7 @@ def run(
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
-    """End the delay of a job, or the pause before its next attempt. A schedule sends one more job, and keeps its times.
-
-    The job starts when a worker is free.
-    """
+    """End the delay of a job, or the pause before its next attempt. A schedule sends one more job."""
     from redbroker.admin.queues import queue_snapshot, run_job
 
     async def work(cluster: Cluster) -> None:
@@ -173,18 +170,15 @@ def run(
             if (seen := await queue_snapshot(cluster, name))["paused"] or not seen["workers"]:
                 note(paused(name) if seen["paused"] else f"no process works on {name} now, so the job waits")
 
-    with_cluster(cluster_settings(storage), work)
+    with_cluster(redis_first(storage), work)
 
 
 @app.command()
 def pause(name: Name, storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
-    """Let no process begin a job of a queue. Jobs that run finish, and senders go on.
-
-    Apps and workers of RedBroker 0.7 or earlier ignore the pause.
-    """
+    """Let no job begin. Jobs that run finish, and senders go on. RedBroker 0.7 and earlier ignore the pause."""
     from redbroker.admin.queues import pause_queue
 
-    changed = with_cluster(cluster_settings(storage), lambda cluster: pause_queue(cluster, name))
+    changed = with_cluster(redis_first(storage), lambda cluster: pause_queue(cluster, name))
     sentence = paused(name) if changed else f"{name} was paused already"
     print_result(output, sentence, {"queue": name, "paused": True, "changed": changed})
 
@@ -194,7 +188,7 @@ def resume(name: Name, storage: StorageOption = None, output: FormatOption = For
     """End the pause of a queue."""
     from redbroker.admin.queues import resume_queue
 
-    changed = with_cluster(cluster_settings(storage), lambda cluster: resume_queue(cluster, name))
+    changed = with_cluster(redis_first(storage), lambda cluster: resume_queue(cluster, name))
     sentence = f"resumed {name}" if changed else f"{name} was not paused"
     print_result(output, sentence, {"queue": name, "paused": False, "changed": changed})
 
@@ -241,7 +235,7 @@ def job_table(state: str, jobs: Sequence[Row]) -> RenderableType:
             "arguments": short(each["arguments"]),
             "priority": None if each["priority"] == "normal" else each["priority"],
             "age_s": each["sent_ms"] and max(0.0, time.time() - each["sent_ms"] / 1000),
-            "next_s": seconds_until(each["due_ms"]) if each["due_ms"] and state != "waiting" else None,
+            "next_s": left_s(each["due_ms"]) if each["due_ms"] and state != "waiting" else None,
             "attempt": each["attempt"] or None, "process": each["process"], "running_s": each["running_s"],
             "last error": short(each["error"]),
         }
@@ -256,7 +250,7 @@ def short(value: object) -> str | None:
     return text if text is None or len(text) <= VALUE_SHOWN else f"{text[: VALUE_SHOWN - 1]}…"
 
 
-def seconds_until(time_ms: int) -> float:
+def left_s(time_ms: int) -> float:
     return max(0.0, time_ms / 1000 - time.time())
 
 
@@ -267,12 +261,11 @@ def page(seen: Row) -> RenderableType:
     from redbroker.cli.group_view import details
 
     schedules = [
-        {"schedule": row["name"], "topic": row["topic"], "every": times(row), "next_s": seconds_until(row["next_ms"])}
+        {"schedule": row["name"], "topic": row["topic"], "every": times(row), "next_s": left_s(row["next_ms"])}
         for row in seen["schedules"]
     ]
     delayed = [
-        {"delayed job": row["unique"] or row["id"], "next_s": seconds_until(row["due_ms"])}
-        | {"value": short(row["value"])}
+        {"delayed job": row["unique"] or row["id"], "next_s": left_s(row["due_ms"]), "value": short(row["value"])}
         for row in seen["next_delayed"] or ()
     ]
     functions = [

@@ -34,20 +34,25 @@ def cluster_settings(storage: str | None, **given: Any) -> Settings:
     return settings if storage is None else settings.model_copy(update={"bootstrap_server": None})
 
 
-def settings_for(storage: str | None, **given: Any) -> Settings:
-    """The settings of a command that needs Redis. It does not use the embedded storage instead of a Kafka port."""
+def redis_first(storage: str | None, **given: Any) -> Settings:
+    """The same, but if the settings have both a Kafka port and a Redis, only a flag selects the port."""
     from redbroker.settings.config import DEFAULTS
 
-    settings = cluster_settings(None if login.given else storage, **given)
-    if settings.bootstrap_server is None:
-        return settings
-    if login.given or settings.storage_url == DEFAULTS["storage_url"]:
+    settings = cluster_settings(storage, **given)
+    has_redis = not login.given and settings.storage_url != DEFAULTS["storage_url"]
+    return settings.model_copy(update={"bootstrap_server": None}) if has_redis else settings
+
+
+def settings_for(storage: str | None, **given: Any) -> Settings:
+    """The settings of a command that needs Redis. It does not use the embedded storage instead of a Kafka port."""
+    settings = redis_first(None if login.given else storage, **given)
+    if settings.bootstrap_server is not None:
         without = "remove --bootstrap-server and its login, and " * bool(login.given)
         raise UsageError(
             f"this command works only over Redis, not through the Kafka port; fix: {without}add --storage URL, or ask"
             " an operator who has the password of Redis"
         )
-    return settings.model_copy(update={"bootstrap_server": None})
+    return settings
 
 
 @asynccontextmanager

@@ -172,6 +172,8 @@ REQUESTS: dict[tuple[str, Right], dict[str, Any]] = {
     ("Report", Right.DESCRIBE_CONFIGS_TOPIC): {"report": "topic.configs"},
     ("Report", Right.DESCRIBE_GROUP): {"report": "group.lag"},
     ("Report", Right.DESCRIBE_TRANSACTIONAL_ID): {"report": "transaction.snapshot"},
+    ("Report", Right.READ_TOPIC): {"report": "queue.jobs"},
+    ("ChangeQueue", Right.ALTER_CONFIGS_GROUP): {"change": "pause"},
     ("ShareGroupDescribe", Right.DESCRIBE_TOPIC): {"group": "jobs"},
     ("StreamsGroupDescribe", Right.DESCRIBE_TOPIC): {"group": "counts"},
     ("ShareFetch", Right.READ_TOPIC): {"acknowledgement_batches": [], "max_records": 1, "max_bytes": 1},

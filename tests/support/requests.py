@@ -11,6 +11,7 @@ from tests.support.worker import a_batch
 
 VALUES: dict[str, Any] = {
     "acks": -1,
+    "change": "run",
     "cursor": None,
     "forgotten_topics_data": [],
     "match": None,

@@ -29,7 +29,7 @@ API = api(
     flexible="0+",
     resource_rights=(
         Right.DESCRIBE_TOPIC, Right.DESCRIBE_CONFIGS_TOPIC, Right.DESCRIBE_GROUP, Right.DESCRIBE_TRANSACTIONAL_ID,
-        Right.READ_TOPIC, Right.DESCRIBE_CONFIGS_GROUP,
+        Right.READ_TOPIC,
     ),
     request="""
         report            str
