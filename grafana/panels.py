@@ -141,6 +141,9 @@ DASHBOARDS: dict[str, list[Panel]] = {
             f" / {rate('redbroker_topic_batches_in_total', 'topic', TOPIC)}"}),
         Panel("Stored bytes", "bytes", {
             "{{topic}}": f"sum by (topic) (max by (topic, partition) (redbroker_partition_bytes{{{TOPIC}}}))"}),
+        Panel("Memory", "bytes", {
+            "{{topic}}": f"sum by (topic) (max by (topic, partition) (redbroker_partition_memory_bytes{{{TOPIC}}}))",
+            "results of {{queue}}": "max by (queue) (redbroker_results_memory_bytes)"}),
         Panel("Stored records", "short", {
             "{{topic}}": f"sum by (topic) (max by (topic, partition) (redbroker_partition_end_offset{{{TOPIC}}}"
             f" - redbroker_partition_start_offset{{{TOPIC}}}))"}),

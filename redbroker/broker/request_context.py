@@ -72,6 +72,8 @@ class Broker:
         self.audit = Audit(engine.stored_audit, allowed=settings.audit_allowed_requests)
         self.client_certificates: ClientCertificates | None = None  # set if a listener asks for them
         self.metrics = Metrics(settings.metrics_topics_max)
+        self.metrics.exists = engine.topics.get
+        engine.topics.watch(self.metrics.topics_changed)
         self.leader_epochs = LeaderEpochs(engine)
         self.copies = Copies(engine)
         self.encoded_topics = EncodedTopics()

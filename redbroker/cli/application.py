@@ -33,6 +33,7 @@ COMMANDS = {
     "console": "Show topics, messages, groups and dead letters in a browser, until Ctrl-C."
     " Only this machine can connect.",
     "doctor": "Check the storage's settings: show what can be lost, and the command that fixes it.",
+    "memory": "Show what fills the memory of Redis, the largest part first.",
     "bench": "Measure appends and reads on this storage, in a topic that is deleted afterwards.",
     "size": "Calculate the memory, storage and costs of a topic, with and without tiered storage.",
     "tier": "Show and check the bucket with the older records of tiered topics.",
@@ -109,8 +110,8 @@ def _root(
         _login(
             "--bootstrap-server",
             "HOST:PORT",
-            "Use the Kafka port instead of Redis: for topic, produce, consume, group, lag, dlq, transaction, user, acl"
-            " and quota.",
+            "Use the Kafka port instead of Redis: for topic, produce, consume, group, lag, dlq, transaction, user, acl,"
+            " quota and memory.",
         ),
     ] = None,
     kafka_username: Annotated[str | None, _login("--user", "NAME", "Log in there as this user, with TLS.")] = None,

@@ -10,6 +10,7 @@ import typer
 from redbroker.admin import topics as admin
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.positions import Position
+from redbroker.base.errors import KafkaError
 from redbroker.base.logs import printable
 from redbroker.base.types import TopicPartition
 from redbroker.cli import copy
@@ -25,6 +26,7 @@ from redbroker.cli.shared import (
     confirm,
     in_storage,
     pairs,
+    warn,
     warn_of,
     with_cluster,
 )
@@ -84,9 +86,19 @@ def _show_sizes(rows: list[dict[str, Any]], *, tiered: bool) -> None:
         row |= {"in_redis": in_redis, "in_bucket": in_bucket} if tiered else {"bytes": in_redis}
 
 
+async def _memory_of(cluster: Cluster, name: str, output: Format) -> int | str | None:
+    """The memory of a topic. Some providers refuse MEMORY USAGE."""
+    try:
+        nbytes: int = sum(each["memory"] for each in await cluster.report("topic.partitions", name))
+    except KafkaError as error:
+        warn(f"the memory of {name} is unknown: {printable(error.message)}")
+        return None
+    return nbytes if output is Format.JSON else size(nbytes)
+
+
 @app.command("list")
 def list_topics(
-    sizes: Annotated[bool, typer.Option("--sizes", "-s", help="Show records and bytes, too.")] = False,
+    sizes: Annotated[bool, typer.Option("--sizes", "-s", help="Show records, bytes and memory, too.")] = False,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
@@ -101,6 +113,7 @@ def list_topics(
                 bounds = await admin.bounds_of(cluster, topic)
                 row["records"] = sum(await admin.record_counts(cluster, topic, bounds))
                 row["bytes"], row["bucket_bytes"] = sum(bound.nbytes for bound in bounds), sum(in_bucket or ())
+                row["memory"] = await _memory_of(cluster, topic.name, output)
             if output is Format.TEXT:
                 _show_sizes(rows, tiered=any(buckets))
         return rows

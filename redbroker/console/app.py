@@ -25,6 +25,7 @@ from redbroker.console.pages import (
     group_changes,
     groups,
     keys,
+    memory,
     message,
     messages,
     overview,
@@ -64,8 +65,8 @@ NO_STORE = (b"cache-control", b"no-store")
 NO_MEMORY = "This page needs more memory than the console may use; fix: show fewer or smaller messages."
 
 PARTS = (
-    acls, audit, charts, dead_letters, find, group_changes, groups, keys, message, messages, overview, produce, queues,
-    quotas, resending, topic, topic_changes, topics, transactions, users,
+    acls, audit, charts, dead_letters, find, group_changes, groups, keys, memory, message, messages, overview, produce,
+    queues, quotas, resending, topic, topic_changes, topics, transactions, users,
 )  # fmt: skip
 
 

@@ -22,6 +22,7 @@ from redbroker.admin.lag import by_lag
 from redbroker.admin.reports.groups import rows_of
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import portions
+from redbroker.engine.health.memory import RecentMemory
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -61,6 +62,8 @@ class TopicState(NamedTuple):
     rate: float | None = None
     """Records per second since the sample before."""
     bucket_bytes: int = 0
+    memory: int | None = None
+    """Bytes of all keys in Redis, also of delayed jobs."""
 
 
 class Sample(NamedTuple):
@@ -116,6 +119,9 @@ class History:
         self.since_s = self._now_s()
         """Since when there are samples, in seconds since 1970."""
         self._newest = self._before = Sample(0.0, {}, {}, ())
+        self._recent_memory = RecentMemory(engine.storage, engine.settings.key_prefix)
+        self.memory: Mapping[str, Sequence[int | None]] = {}
+        """The memory of each partition at the newest sample."""
         self._ends, self._lags = Series(), Series()
         self._charted_s = 0.0
         self._charted_ends: Mapping[str, int] = {}
@@ -218,6 +224,9 @@ class History:
         topics = {
             name: state_of(before.logs.get(name, ()), found, time_s - before.time_s) for name, found in logs.items()
         }
+        for name, state in topics.items():
+            if None not in (sizes := self.memory[name]):
+                topics[name] = state._replace(memory=sum(filter(None, sizes)))
         rows = sorted((row for found in lags.values() for row in found), key=by_lag)
         is_whole = is_whole and all(map(all, logs.values()))
         self._before, self._newest = before, Sample(time_s, logs, topics, rows, is_whole)
@@ -232,8 +241,13 @@ class History:
             if len(wanted) + topic.partitions <= PARTITIONS_MAX:  # sums of a part would be wrong
                 wanted += [(topic, number) for number in range(topic.partitions)]
         found: dict[str, list[PartitionStatus | None]] = {}
-        for (topic, _), status in zip(wanted, await self._engine.status.partitions(wanted), strict=True):
+        memory: dict[str, list[int | None]] = {}
+        states = await self._engine.status.partitions(wanted)
+        sizes = await self._recent_memory.of(wanted, states)
+        for (topic, _), status, nbytes in zip(wanted, states, sizes, strict=True):
             found.setdefault(topic.name, []).append(status)
+            memory.setdefault(topic.name, []).append(nbytes)
+        self.memory = memory
         return found
 
     async def _read_lags(self) -> tuple[dict[str, list[dict[str, Any]]], bool]:

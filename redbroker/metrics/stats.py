@@ -105,6 +105,8 @@ class Metrics:
         self.requests: dict[str, RequestStats] = {}
         self.topics: dict[str, TopicStats] = {}
         self.topics_max = topics_max
+        self.exists: Callable[[str], object] = lambda topic: True
+        self._changed = False
         self.bytes_received = 0
         self.bytes_sent = 0
         self.connections_accepted = 0
@@ -136,10 +138,21 @@ class Metrics:
         """The stats of a topic. All topics that exceed `topics_max` share one."""
         stats = self.topics.get(name)
         if stats is None:
-            if len(self.topics) >= self.topics_max:
+            if self._changed and len(self.topics) >= self.topics_max:
+                self._forget_deleted()
+            if len(self.topics) - (OTHER_TOPICS in self.topics) >= self.topics_max:
                 return self.topics.setdefault(OTHER_TOPICS, TopicStats())
             stats = self.topics[name] = TopicStats()
         return stats
+
+    def topics_changed(self) -> None:
+        """A topic may have been deleted, so that another one can have its place."""
+        self._changed = True
+
+    def _forget_deleted(self) -> None:
+        self._changed = False
+        for name in [each for each in self.topics if each != OTHER_TOPICS and not self.exists(each)]:
+            del self.topics[name]
 
     def loop_delayed(self, seconds: float) -> None:
         """Count a measured delay of the event loop."""
@@ -165,6 +178,7 @@ class Metrics:
             "redbroker_request_seconds", "Duration of requests.",
             {labelled(api=name): stats.sample() for name, stats in requests},
         )  # fmt: skip
+        self._forget_deleted()
         topics = [(labelled(topic=name), stats) for name, stats in list(self.topics.items())]
         for field, help_ in TOPIC_FAMILIES.items():
             text.counter(

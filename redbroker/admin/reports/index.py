@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from redbroker.admin.reports import Question, groups, queues, topics, transactions, work
+from redbroker.admin.reports import Question, groups, memory, queues, topics, transactions, work
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -28,6 +28,7 @@ REPORTS: Mapping[str, Callable[[Engine, Question], Awaitable[Any]]] = {
     "queue": queues.snapshot,
     "queue.jobs": queues.jobs,
     "queues": queues.rows,
+    "memory": memory.report,
     "transaction.abortable": transactions.abortable,
     "transaction.snapshot": transactions.snapshot,
     "transactions.rows": transactions.rows,

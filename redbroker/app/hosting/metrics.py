@@ -85,9 +85,13 @@ class AppMetrics(Collector):
         return self._values()
 
     def _values(self) -> Values:
-        """Health and counts. Declared topics without records count 0, so that their metrics exist from the start."""
+        """Health and counts. Declared topics without records count 0, so that their metrics exist from the start.
+
+        Deleted topics have none, unless records have failed: that is also how a wrong name shows.
+        """
         counts = self._host.instance.counts()
-        topics = sorted({*self._host.declared.topics, *counts[0], *counts[1]})
+        existing = (name for name in counts[0] if self._host.instance.connection.engine.topics.get(name))
+        topics = sorted({*self._host.declared.topics, *existing, *counts[1]})
         sent, failed = ({topic: each.get(topic, 0) for topic in topics} for each in counts)
         return self._host.instance.health(), (sent, failed)
 

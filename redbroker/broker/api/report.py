@@ -59,6 +59,7 @@ RIGHTS = {
     "groups": None,
     "queues": None,
     "transactions": None,
+    "memory": None,
 }
 """The right on `name` for a report, or for all that begin with a word. None: the report has no name."""
 

@@ -19,12 +19,14 @@ from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.admin.reports.memory import sampled
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition, portions
 from redbroker.broker.metrics.cluster import write_groups, write_janitor, write_partitions, write_transactions
 from redbroker.broker.metrics.quorum import write_kafka_health, write_quorum
 from redbroker.broker.metrics.redis import replica_offsets, write_masters
 from redbroker.broker.metrics.tier import write_tier, write_tiered_partitions
+from redbroker.engine.health.memory import RecentMemory
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log.log import values
 from redbroker.engine.slots import key_slot
@@ -48,6 +50,7 @@ log = logging.getLogger("redbroker.broker.exporter")
 MISSING_MS = 86_400_000
 """For so long, a killed worker counts as missing. The console and `redbroker doctor` remember it for longer."""
 AT_ONCE = 100
+SAMPLED_KEYS = 500
 VOTERS_SHARE = 0.25
 """How much of `metrics_timeout_ms` a voter that does not respond can take."""
 NUMBERS = re.compile(r"[0-9a-f-]{8,}|\d+")
@@ -59,6 +62,7 @@ class Exporter:
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
+        self._memory = RecentMemory(broker.engine.storage, broker.settings.key_prefix)
         self._quorum = b""
         self._masters = b""
         self._state = b""
@@ -140,7 +144,7 @@ class Exporter:
             led = await engine.workers.led(engine.topics.all().values())
             self._masters = await masters_text(self._broker, masters, report, led, rejections)
             if any(masters.values()):  # otherwise the last known state stays
-                self._state = await read_state(self._broker, led)
+                self._state = await read_state(self._broker, led, self._memory)
                 self._cached_s = time.monotonic()
         except KafkaError as error:
             self._up = False
@@ -227,7 +231,7 @@ def different(names: list[str], most: int) -> list[str]:
     return sorted(names, key=turn)[:most]
 
 
-async def read_state(broker: Broker, led: Sequence[tuple[Topic, int]]) -> bytes:
+async def read_state(broker: Broker, led: Sequence[tuple[Topic, int]], memory: RecentMemory) -> bytes:
     """Read the partitions and groups that this worker exports, and return their metrics."""
     engine, settings = broker.engine, broker.settings
     workers, text = engine.workers, Text()
@@ -244,6 +248,11 @@ async def read_state(broker: Broker, led: Sequence[tuple[Topic, int]]) -> bytes:
     led, groups = led[: settings.metrics_partitions_max], different(groups, settings.metrics_groups_max)
     partitions = await engine.status.partitions(led)
     write_partitions(text, led, partitions, own, kafka_names=settings.metrics_kafka_names)
+    text.gauge(
+        "redbroker_partition_memory_bytes", "Memory of all keys of the partition, also of delayed jobs.",
+        [(labelled(topic=topic.name, partition=number), nbytes)
+         for (topic, number), nbytes in zip(led, await memory.of(led, partitions), strict=True) if nbytes is not None],
+    )  # fmt: skip
     tiered = [each for each in led if each[0].tiered]
     states = await tier_status(engine.storage, settings, tiered)
     write_tiered_partitions(text, tiered, states, settings, kafka_names=settings.metrics_kafka_names)
@@ -267,6 +276,11 @@ async def read_state(broker: Broker, led: Sequence[tuple[Topic, int]]) -> bytes:
         text.gauge("kafka_brokers", "Live workers.", len(workers.live()))
         text.gauge("redbroker_topics", "Topics.", len(engine.topics.all()))
         text.gauge("redbroker_groups", "Groups.", len(engine.groups.listed.summaries))
+        results = Counter[str]()
+        for each in await sampled(engine, ("results",), SAMPLED_KEYS, []) if memory.is_allowed else ():
+            if each.name and engine.topics.get(each.name):
+                results[labelled(queue=each.name)] += round(each.memory_bytes)
+        text.gauge("redbroker_results_memory_bytes", "Estimated memory of the results of jobs.", [*results.items()])
     return text.encode()
 
 

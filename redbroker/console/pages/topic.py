@@ -38,6 +38,7 @@ async def partitions(request: Request) -> Response:
     shown = listing.page(range(topic.partitions))
     await console.history.refresh()
     rates, workers = console.history.rates(topic.name), console.engine.workers
+    memory = dict(enumerate(console.history.memory.get(topic.name, ())))
     logs = await console.engine.status.partitions([(topic, index) for index in shown])
     known = {index: log for index, log in zip(shown, logs, strict=True) if log}
     ranges = [(index, log.log_start_offset, log.log_end_offset) for index, log in known.items()]
@@ -47,6 +48,7 @@ async def partitions(request: Request) -> Response:
             "partition": index,
             "log": log,
             "messages": counts.get(index),
+            "memory": memory.get(index),
             "rate": rates[index] if index < len(rates) else None,
             "leader": workers.leader(topic.name, index) if workers.live() else None,
         }

@@ -45,6 +45,7 @@ COLUMNS: Mapping[str, Callable[[Row], Any]] = {
     "partitions": lambda row: row["partitions"],
     "messages": lambda row: row["messages"] or 0,
     "size": lambda row: row["nbytes"] or 0,
+    "memory": lambda row: row["memory"] or 0,
     "rate": lambda row: row["rate"] or 0,
     "newest": lambda row: row["newest_ms"] or 0,
     "lag": lambda row: max((group["lag_s"] or 0 for group in row["groups"]), default=-1),

@@ -77,7 +77,8 @@ class Pressure:
         return KafkaError(
             ErrorCode.KAFKA_STORAGE_ERROR,
             f"Redis at {address} has used {self.shares[address]:.0%} of its maxmemory. RedBroker rejects records"
-            " (memory.refuse.share) until retention has deleted enough. Retry later, or raise maxmemory.",
+            " (memory.refuse.share) until retention has deleted enough. Retry later, or raise maxmemory."
+            " `redbroker memory` shows what fills it.",
         )
 
     def throttle_ms(self, key: bytes) -> int:

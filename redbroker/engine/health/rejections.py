@@ -25,7 +25,8 @@ REJECTIONS = {
         "it cannot write its append-only file", "free space on its disk, or repair it (its log has the error)"
     ),
     "memory": Rejection(
-        "its memory is full", "raise maxmemory, lower retention.ms or retention.bytes, or use redbroker topic trim"
+        "its memory is full (`redbroker memory` shows with what)",
+        "raise maxmemory, lower retention.ms or retention.bytes, or use redbroker topic trim",
     ),
     "replicas": Rejection(
         "fewer replicas than min-replicas-to-write are connected and reply in time",

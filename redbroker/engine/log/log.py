@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import FoldedLog
 from redbroker.base.types import portions
+from redbroker.engine.health.memory import AT_ONCE, PartitionMemory, partition_memory
 from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log.appends import Appended, Appends, PendingBatches
@@ -51,9 +52,6 @@ BEGIN_AT_ONCE = 200
 
 ARRIVALS_MAX = 10
 """How often a read waits for records from the bucket, if others evict them from memory before it sees them."""
-SAMPLED_NODES = 10_000
-SAMPLED_BYTES = 20_000_000
-"""A log up to this size has at most `SAMPLED_NODES` nodes, because each one takes more than 2,048 bytes."""
 
 
 class Append(NamedTuple):
@@ -428,28 +426,11 @@ class Log:
         return epochs
 
     async def memory(self, topic: Topic) -> list[int]:
-        """The Redis memory of each partition in bytes.
-
-        MEMORY USAGE extrapolates from the first nodes of a stream, by default five. If later records have another size,
-        the result is wrong by far. So this samples as many nodes as Redis can in a few milliseconds. If a log may have
-        more nodes and the result is impossible, it is estimated from the size of the batches.
-        """
-
-        async def one(number: int) -> int:
-            partition = self.partitions.get(topic, number)
-            keys = partition.keys
-            names = (keys.log, keys.state, keys.epochs, keys.producers, keys.times, *keys.compaction)
-            sizes = [
-                await self._storage.call(name, "MEMORY", "USAGE", name, "SAMPLES", SAMPLED_NODES) or 0
-                for name in (*names, *keys.transactional, *(keys.tier if topic.tiered else ()))
-            ]
-            state = await self.partitions.state(partition)
-            nbytes = state.written - state.trimmed
-            if nbytes > SAMPLED_BYTES and not nbytes <= sizes[0] <= nbytes * 5 // 4:
-                sizes[0] = nbytes * 11 // 10
-            return sum(sizes)
-
-        return list(await asyncio.gather(*(one(number) for number in range(topic.partitions))))
+        """The Redis memory of each partition in bytes: all its keys."""
+        found: list[PartitionMemory] = []
+        for some in portions(range(topic.partitions), AT_ONCE):
+            found += await asyncio.gather(*(partition_memory(self._storage, self._prefix, topic.name, n) for n in some))
+        return [each.records + each.delayed for each in found]
 
     async def find_time(
         self, wants: Sequence[tuple[Topic, int, int]], *, fail_fast: bool = False

@@ -66,6 +66,7 @@ class MemoryStorage:
         return _answer(lambda: (self.server.run(script, keys, args), 0))
 
     cluster = keeps_in_sync = False
+    database = 0
     quorum = None
 
     def each_master(self, *command: Argument, fail_fast: bool = False) -> dict[str, asyncio.Future[Any]]:

@@ -210,7 +210,8 @@ def _memory(
         full = share >= settings.memory_refuse_share
         yield Finding(
             "risk" if full and not when else "note", server, f"{share:.0%} of maxmemory is used",
-            f"{when}{'records are rejected' if full else 'producers are slowed down'} until memory is free",
+            f"{when}{'records are rejected' if full else 'producers are slowed down'} until memory is free"
+            " (`redbroker memory` shows what fills it)",
             "lower retention.ms or retention.bytes, delete with redbroker topic trim, or raise maxmemory",
         )  # fmt: skip
 

@@ -116,7 +116,7 @@ class RedisStorage:
         self.cluster = topology.cluster
         self.lists_unreachable = topology.lists_unreachable
         self.keeps_in_sync = topology.quorum is not None
-        self.target = target
+        self.target, self.database = target, target.access.database
         self.topology = topology
         self.several_masters = False
         self.unnamed_reason = ""

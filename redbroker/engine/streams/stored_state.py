@@ -8,6 +8,7 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.types import portions
+from redbroker.engine.health.memory import FEW_SAMPLES, usage
 from redbroker.engine.keys import copies_key
 
 if TYPE_CHECKING:
@@ -15,8 +16,6 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
 
 
-SAMPLES = 1_000
-"""Fields of a hash that MEMORY USAGE measures."""
 KEYS_MAX = 100
 """Windows or foreign keys of a store that are measured in each task. Their average stands for all."""
 WINDOW_START = re.compile(rb"-?\d{1,19}")
@@ -73,12 +72,11 @@ async def _references(storage: Storage, keys: TaskKeys, store: str, stores: Coll
 async def measure(storage: Storage, count: str, names: Sequence[bytes], among: int = 0) -> StoreSize:
     """The size of some keys, or of the `among` keys that they are a sample of. The command `count` returns a length."""
     lengths, sizes = await asyncio.gather(
-        asyncio.gather(*(storage.call(name, count, name) for name in names)),
-        asyncio.gather(*(storage.call(name, "MEMORY", "USAGE", name, "SAMPLES", SAMPLES) for name in names)),
+        asyncio.gather(*(storage.call(name, count, name) for name in names)), usage(storage, names)
     )
     share = max(1, among / len(names)) if any(lengths) else 1
-    nbytes = sum(each or 0 for each in sizes)
-    return StoreSize(round(share * sum(lengths)), round(share * nbytes), share > 1 or max([0, *lengths]) > SAMPLES)
+    estimated = share > 1 or max([0, *lengths]) > FEW_SAMPLES
+    return StoreSize(round(share * sum(lengths)), round(share * sum(sizes)), estimated)
 
 
 def _beginning(stem: str) -> str:

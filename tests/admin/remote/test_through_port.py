@@ -331,3 +331,12 @@ def test_notes_explain_what_has_another_effect_than_expected(teams: Teams) -> No
     assert "still wins: DENY User:alice READ" in admin("acl add alice -o read --topic a.denied").err
     assert not admin("acl add alice -o write --topic a.denied").err
     assert "not UTF-8" in teams.redis.error("acl add bob -o read --group \udcff")
+
+
+def test_a_team_sees_only_its_own_memory(teams: Teams) -> None:
+    for name in ("a.heavy", "b.heavy"):
+        teams.redis.out(f"topic create {name}")
+    seen, whole = teams.user("alice").json("memory"), teams.user("admin").json("memory")
+    assert seen["used_bytes"] is None and all(each["name"].startswith("a.") for each in seen["parts"])
+    [own] = [each for each in seen["parts"] if each["name"] == "a.heavy"]
+    assert own in whole["parts"] and sum(each["memory_bytes"] for each in whole["parts"]) == whole["used_bytes"]

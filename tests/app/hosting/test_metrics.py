@@ -119,3 +119,13 @@ async def test_a_queue_has_the_metrics_of_a_subscription() -> None:
         assert values == {
             "records_handled_total": 2, "records_dead_total": 1, "in_flight_records": 0, "lag_records": 0,
         }  # fmt: skip
+
+
+async def test_a_deleted_topic_has_no_series() -> None:
+    app, registry = service()
+    async with app.test() as t:
+        await t.engine.topics.create("preview")
+        await app.send("preview", 1)
+        assert samples(registry)["records_sent_total preview"] == 1
+        await t.engine.topics.delete("preview")
+        assert not [name for name in samples(registry) if "preview" in name]

@@ -19,6 +19,7 @@ from redbroker.broker.server import Server as Worker
 from redbroker.broker.server import serving
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
+from redbroker.engine.health import memory
 from redbroker.engine.log.log import Append
 from redbroker.engine.redis.inspection import check_memory
 from redbroker.engine.shares.delayed import new_id
@@ -26,6 +27,7 @@ from redbroker.engine.transactions import maintenance
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
+from tests.admin.reports import test_memory
 from tests.engine.shares.members import GROUP, SETTINGS, Member
 from tests.support.failures import paused
 from tests.support.replication_client import replication_client
@@ -291,3 +293,32 @@ def test_a_new_name_for_each_run_leaves_others_their_metrics() -> None:
     shown = different([*runs, "shop-billing", "shop-mails"], 100)
     assert len(shown) == 100 and {"shop-billing", "shop-mails", "jobs-run-00000"} <= {*shown}
     assert different(runs, 3_000) == runs
+
+
+async def test_memory_is_measured_in_turns(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    await test_memory.fill(valkey.url)
+    monkeypatch.setattr(memory, "RENEWED_MAX", 1)
+    async with workers(valkey.url, 1) as served:
+        count = sum(each.partitions for each in served[0].engine.topics.all().values())
+        scrapes = [await scraped(served) for _ in range(count)]
+    assert [len(each["redbroker_partition_memory_bytes"]) for each in scrapes] == [*range(1, count + 1)]
+    expected = test_memory.real(valkey, "rb:{mails:0}*")
+    assert scrapes[-1]["redbroker_partition_memory_bytes"][labels(topic="mails", partition=0)] == expected
+    results = test_memory.real(valkey, "rb:{r:mails*")
+    assert scrapes[-1]["redbroker_results_memory_bytes"] == {labels(queue="mails"): results}
+
+
+async def test_a_deleted_topic_leaves_its_place_to_the_next(valkey: Server) -> None:
+    async with workers(valkey.url, 1, metrics_topics_max=2) as served:
+        topics, metrics = served[0].engine.topics, served[0].metrics
+        for name in ("first", "second", "third", "fourth"):
+            await topics.create(name)
+            if name == "fourth":
+                await topics.delete("first")
+            metrics.topic(name).appended(1, 1)
+        await topics.delete("second")
+        found = await scraped(served)
+    assert found["redbroker_topic_records_in_total"] == {labels(topic="_other"): 1, labels(topic="fourth"): 1}
+    assert not [
+        name for name, series in found.items() for each in series if {"first", "second"} & {*dict(each).values()}
+    ]

@@ -1,0 +1,43 @@
+"""`redbroker memory`: shows what fills the memory of Redis. `admin/reports/memory.py` describes the JSON form."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from redbroker.cli.output import print_page, table
+from redbroker.cli.running import cluster_settings
+from redbroker.cli.shared import Format, FormatOption, StorageOption, with_cluster
+from redbroker.operations.wording import counted, size
+
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+
+ROWS_MAX = 30
+
+
+def command(storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
+    """Show what fills the memory of Redis, the largest part first."""
+    print_page(output, with_cluster(cluster_settings(storage), lambda cluster: cluster.report("memory")), render)
+
+
+def render(seen: dict[str, Any]) -> RenderableType:
+    """The largest parts, and advice for their kinds."""
+    from rich.console import Group as Lines
+
+    from redbroker.admin.reports.memory import KINDS
+
+    parts, rest, used = seen["parts"][:ROWS_MAX], seen["parts"][ROWS_MAX:], seen["used_bytes"]
+    rows = [
+        {"what": KINDS.get(each["kind"], [each["kind"]])[0],
+         "name": " ".join(filter(None, (each["name"], each["store"]))),
+         "memory": "~" * each["estimated"] + size(each["memory_bytes"])}
+        | ({"share": f"{each['memory_bytes'] / used:.0%}"} if used else {})
+        for each in parts
+    ]  # fmt: skip
+    limit = f" of {size(seen['max_bytes'])}" if seen["max_bytes"] else ""
+    lines: list[RenderableType] = [f"Redis uses {size(used)}{limit}" if used else "Only what your user may describe:"]
+    lines += ["", table(rows)] if rows else ["nothing"]
+    if rest:
+        lines.append(f"{counted(len(rest), 'smaller part')}: {size(sum(each['memory_bytes'] for each in rest))}")
+    lines += ["", *["~ is an estimate from a sample."] * any(each["estimated"] for each in parts), *seen["notes"]]
+    return Lines(*lines, *(": ".join(KINDS[kind]) for kind in KINDS if any(each["kind"] == kind for each in parts)))
