@@ -1,10 +1,10 @@
-"""What the processes of a queue tell operators. `app/jobs/reporter.py` stores it, and `engine.activity` keeps it.
+"""What the processes of a queue report to operators. `app/jobs/reporter.py` stores it, and `engine.activity` keeps it.
 
     functions  by member   JSON [[function, start of a period, first ms, succeeded, failed, total_s, longest_s], …]
     running    by member   JSON {process, jobs: {record: for how many ms it runs}}, the oldest ones
     errors     by record   why the last attempt of an unfinished job has failed
 
-A later version may add keys, and items at the end of a row. Kafka's clients and the SDK before 0.8 tell nothing.
+A later version may add keys, and items at the end of a row. Kafka's clients and the SDK before 0.8 report nothing.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ def record_key(topic: Topic, number: int, offset: int) -> str:
 async def functions_of(engine: Engine, queue: str) -> list[dict[str, Any]]:
     """The attempts of the last hour by function. `per_minute` is for the last five to ten minutes."""
     now_ms, periods = await engine.activity.now_ms(queue), defaultdict[str, list[Period]](list)
-    for told in (await engine.activity.read(queue, "functions")).values():
-        for row in orjson.loads(told.text):
+    for report in (await engine.activity.read(queue, "functions")).values():
+        for row in orjson.loads(report.text):
             if (each := Period(*row[: len(Period._fields)])).start_ms > now_ms - HOUR_MS - PERIOD_MS:
                 periods[each.function].append(each)
     recent_ms = now_ms - now_ms % PERIOD_MS - PERIOD_MS
@@ -75,7 +75,7 @@ async def running_of(engine: Engine, queue: str, members: Iterable[str]) -> dict
     found = await engine.activity.read(queue, "running", list(members))
     now_ms, running = await engine.activity.now_ms(queue) if found else 0, dict[str, Running]()
     for member, (time_ms, text) in found.items():
-        told = orjson.loads(text)
-        jobs = {key: max(0, now_ms - time_ms + ms) / 1000 for key, ms in told["jobs"].items()}
-        running[member] = Running(told["process"], jobs)
+        report = orjson.loads(text)
+        jobs = {key: max(0, now_ms - time_ms + ms) / 1000 for key, ms in report["jobs"].items()}
+        running[member] = Running(report["process"], jobs)
     return running

@@ -221,7 +221,7 @@ def call_of(value: bytes | None) -> tuple[str | None, str | None]:
 
 
 async def with_activity(engine: Engine, queue: str, jobs: list[Found]) -> list[Row]:
-    """The rows, with what the processes have told about these jobs."""
+    """The rows, with what the processes have reported about these jobs."""
     errors = await engine.activity.read(queue, "errors", [each.key for each in jobs if each.key])
     members = {each.member for each in jobs if each.member}
     running, group = await running_of(engine, queue, members), await engine.groups.get(queue) if members else None

@@ -14,7 +14,10 @@ from urllib.parse import urljoin, urlsplit
 
 import orjson
 
-from redbroker import Admin, Connection, Consumer, Producer
+from redbroker import Admin, Connection, Consumer, Producer, RedBroker, Retry
+from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
+from redbroker.jobs.activity import Period, record_key
+from redbroker.machines.share_group import ShareHeartbeat
 from tests.support.console import Site
 
 PAGES_MAX = 90
@@ -50,13 +53,36 @@ async def fill(connection: Connection) -> None:
             async for _ in consumer:
                 break
             await consumer.commit()
+    await fill_queue(connection)
+
+
+async def fill_queue(connection: Connection) -> None:
+    """Jobs in each state, a function and a schedule."""
+    app, name = RedBroker(connection), GROUP[:150]
+    mails = app.queue("mails", value=str, retry=Retry(backoff_s=300))
+    async with app.sending():
+        for value in VALUES:
+            await app.send_bytes("mails", value)
+        await app.send_bytes("mails", orjson.dumps({"function": HOSTILE, "arguments": {HOSTILE: HOSTILE}}))
+        await mails.send(HOSTILE, unique=HOSTILE, delay="1h")
+        await mails.send(HOSTILE, unique=name, every="1h")
+    engine = connection.engine
+    share, limits = engine.shares.of(engine.topics.all()["mails"], 0, "mails"), ShareLimits(lock_ms=600_000)
+    await engine.groups.share_heartbeat("mails", ShareHeartbeat("m", 0, topics=("mails",), client_id=name))
+    await share.acquire("m", limits, end=4, most=4, begin=0)
+    await share.acknowledge("m", limits, [Acknowledgement("release", 0, 1, 600_000)])
+    first, third = (record_key(*share.topic_partition, offset) for offset in (0, 2))
+    period = Period(HOSTILE, now_ms := await engine.activity.now_ms("mails"), now_ms, 1)
+    await engine.activity.store("mails", "errors", {first: HOSTILE.encode()})
+    await engine.activity.store("mails", "running", {"m": orjson.dumps({"process": HOSTILE, "jobs": {third: 1}})})
+    await engine.activity.store("mails", "functions", {"m": orjson.dumps([tuple(period)])})
 
 
 def kind(url: str) -> str:
-    """Return the same text for pages of the same kind: without topics, numbers, and the values of a query."""
+    """Return the same text for pages of the same kind: without topics, numbers, and most values of a query."""
     parts = urlsplit(url)
     path = re.sub(r"\d+", "0", re.sub("^/topics/[^/]+", "/topics/orders", parts.path))
-    return path + "?" + "&".join(sorted(re.findall(r"([^=&]+)=", parts.query)))
+    return path + "?" + "&".join(sorted(re.findall(r"state=\w+|[^=&]+(?==)", parts.query)))
 
 
 def pages(site: Site) -> list[str]:

@@ -1,4 +1,4 @@
-"""What processes tell operators, compared with what their functions have done."""
+"""What processes report to operators, compared with what their functions have done."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Counts the attempts of a process by function, and tells operators about them: see `redbroker/jobs/activity.py`.
+"""Counts the attempts of a process by function, and reports them to operators: see `redbroker/jobs/activity.py`.
 
 A job only adds to numbers in memory. While there are jobs, what has changed is stored every few seconds.
 """
@@ -70,7 +70,7 @@ class Reporter:
         self._counted = {name: each.totals for name, each in self.attempts.items()}
         self._periods, self._has_counts = dict[tuple[str, int], Period](), False
         self._errors = dict[str, bytes]()
-        self._told, self._told_s = set[tuple[str, float]](), 0.0
+        self._reported, self._reported_s = set[tuple[str, float]](), 0.0
         self._since_ms = clock.now_ms()
 
     def health(self) -> list[dict[str, Any]]:
@@ -114,12 +114,12 @@ class Reporter:
     async def _store_running(self) -> None:
         now_s = asyncio.get_running_loop().time()
         oldest = heapq.nsmallest(RUNNING_MAX, self._running, key=lambda each: each.since_s)
-        told = {(key_of(each), each.since_s) for each in oldest}
-        if told != self._told or (told and now_s - self._told_s > AGAIN_S):
-            jobs = {key: round((now_s - since_s) * 1000) for key, since_s in told}
-            text = orjson.dumps({"process": f"{socket.gethostname()}:{os.getpid()}", "jobs": jobs}) if told else b""
+        report = {(key_of(each), each.since_s) for each in oldest}
+        if report != self._reported or (report and now_s - self._reported_s > AGAIN_S):
+            jobs = {key: round((now_s - since_s) * 1000) for key, since_s in report}
+            text = orjson.dumps({"process": f"{socket.gethostname()}:{os.getpid()}", "jobs": jobs}) if report else b""
             await self._activity.store(self._queue, "running", {self._member: text})
-            self._told, self._told_s = told, now_s
+            self._reported, self._reported_s = report, now_s
 
     async def _store_functions(self) -> None:
         now_ms = self._clock.now_ms()

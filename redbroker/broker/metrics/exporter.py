@@ -293,11 +293,11 @@ async def oldest_jobs(engine: Engine, groups: Mapping[str, GroupLag]) -> list[tu
                 holders.setdefault(name, set()).update(lag.backlog.members)
     found = []
     for some in portions(list(holders), AT_ONCE):
-        for name, told in zip(
+        for name, report in zip(
             some, await values(running_of(engine, each, holders[each]) for each in some), strict=True
         ):
-            if not isinstance(told, KafkaError):
-                oldest_s = max((seconds for each in told.values() for seconds in each.jobs.values()), default=0.0)
+            if not isinstance(report, KafkaError):
+                oldest_s = max((seconds for each in report.values() for seconds in each.jobs.values()), default=0.0)
                 found.append((labelled(group=name), oldest_s))
     return found
 

@@ -1,35 +1,100 @@
-"""The list of job queues. The page of a queue is that of its group."""
+"""The list of job queues, and the page of each: its functions, schedules and processes, and its jobs by state."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlencode
 
+from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.queues import queue_names
+from redbroker.admin import queues as admin
 from redbroker.admin.reports import Question
-from redbroker.admin.reports.queues import rows_of
-from redbroker.console.context import cluster_of
+from redbroker.admin.reports.queues import rows_of, snapshot, topic_names
+from redbroker.base.errors import UsageError
+from redbroker.console.access import Right
+from redbroker.console.context import cluster_of, console_of, visitor_of
+from redbroker.console.faults import sentence_of
+from redbroker.console.forms import form_of
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
 from redbroker.engine.metadata.configs import dlq_of
+from redbroker.jobs.activity import running_of
+from redbroker.jobs.listing import STATES, list_jobs
 
 if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
 
-QUEUES_MAX = 50
-"""Queues on a page."""
+QUEUES_MAX, JOBS_MAX, ROWS_MAX = 50, 50, 100
+"""On a page: queues, jobs, and functions, schedules or processes."""
+DONE = {
+    "cancel": "It is cancelled.", "run": "The job starts as soon as a process has room for it.",
+    "pause": "The queue is paused. Jobs that run now will finish.", "resume": "The queue continues.",
+}  # fmt: skip
 
 
 async def queues(request: Request) -> Response:
     """`/queues?q=…&page=…`."""
-    cluster = cluster_of(request)
-    listing = Listing(request, QUEUES_MAX)
-    names = await queue_names(cluster)
-    rows = await rows_of(cluster.engine, listing.page(filter(listing.fits, names)), Question())
-    return page(request, "groups/queues.html", rows=rows, listing=listing, total=len(names), dlq_of=dlq_of)
+    cluster, listing = cluster_of(request), Listing(request, QUEUES_MAX)
+    names = await admin.queue_names(cluster)
+    rows = await rows_of(cluster.engine, listing.page(filter(listing.fits, names)), _question(request))
+    return page(request, "queues/queues.html", rows=rows, listing=listing, total=len(names), dlq_of=dlq_of)
 
 
-routes = [Route("/queues", queues)]
+async def queue(request: Request, refused: str = "") -> Response:
+    """`/queues/{queue}`, and with `?state=waiting&after=…` its jobs."""
+    console, visitor, name = console_of(request), visitor_of(request), request.path_params["queue"]
+    engine, state, after = console.engine, *(request.query_params.get(key, "") for key in ("state", "after"))
+    visitor.require(Right.DESCRIBE_GROUP, name)
+    await engine.topics.reload()
+    topics = topic_names(engine.topics.all(), name)
+    for each in topics:
+        visitor.require(Right.READ_TOPIC if state else Right.DESCRIBE_TOPIC, each)
+    if (seen := await snapshot(engine, _question(request, name))) is None:
+        raise await admin.not_found(cluster_of(request), name)
+    values: dict[str, Any] = {
+        "queue": seen, "state": state, "states": STATES, "dlq": dlq_of(name), "refused": refused, "done": DONE,
+        "reads": all(visitor.allows(Right.READ_TOPIC, each) for each in topics),
+        "may": {
+            change: all(visitor.changes(*each) for each in admin.rights_for(change, name, topics)) for change in DONE
+        },
+    }  # fmt: skip
+    if state:
+        found = await list_jobs(engine, name, state, after=after, limit=JOBS_MAX)
+        return page(request, "queues/jobs.html", 409 if refused else 200, after=after, **found, **values)
+    members = seen["members"][:ROWS_MAX]
+    running = await running_of(engine, name, [each["member"] for each in members if each["running"]])
+    return page(
+        request, "queues/queue.html", 409 if refused else 200, members=members, running=running, most=ROWS_MAX,
+        charted=visitor.sees_whole_group(name, console.history.lag_rows), **values,
+    )  # fmt: skip
+
+
+async def change(request: Request) -> Response:
+    """`POST` to the page that the person sees, with `change` and perhaps `job`."""
+    cluster, name, form = cluster_of(request), request.path_params["queue"], await form_of(request)
+    if (kind := form.get("change", "")) not in DONE:
+        raise UsageError("The form does not say what to change. Open the page again.")
+    if kind in ("pause", "resume"):
+        await (admin.pause_queue if kind == "pause" else admin.resume_queue)(cluster, name)
+    else:
+        for each in admin.rights_for(kind, name, cluster.topics()):
+            cluster.caller.require_change(*each)
+        try:
+            await (admin.cancel_job if kind == "cancel" else admin.run_job)(cluster, name, form.get("job", ""))
+        except UsageError as error:  # the page was out of date
+            return await queue(request, sentence_of(error))
+    place = {key: value for key in ("state", "after") if (value := request.query_params.get(key))}
+    return RedirectResponse(f"/queues/{name}?{urlencode(place | {'result': kind})}", 303)
+
+
+def _question(request: Request, name: str = "") -> Question:
+    visitor = visitor_of(request)
+    return Question(name, sees_topic=visitor.sees_topic, shown=visitor.readable, allows=visitor.allows)
+
+
+routes = [
+    Route("/queues", queues), Route("/queues/{queue}", queue), Route("/queues/{queue}", change, methods=["POST"]),
+]  # fmt: skip

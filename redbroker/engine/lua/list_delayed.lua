@@ -14,5 +14,6 @@ while low < high do
   local id = string.sub(redis.call('ZRANGE', delayed, middle, middle)[1], 1, ID)
   if id <= after_id then low = middle + 1 else high = middle end
 end
-local last = math.min(low + count, redis.call('ZCOUNT', delayed, '-inf', APPENDED)) - 1
+local later, late = count_delayed(delayed, after_ms)
+local last = math.min(low + count, later + late) - 1
 return last < low and {} or redis.call('ZRANGE', delayed, low, last, 'WITHSCORES')

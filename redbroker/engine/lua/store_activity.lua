@@ -1,4 +1,4 @@
--- store_activity: stores what a process tells operators about the jobs of a queue. It does nothing without the group.
+-- store_activity: stores what a process reports to operators about the jobs of a queue. It does nothing without the group.
 --
 -- `texts` has "<time> <text>" of each field, and `times` the fields by this time. An empty text deletes its field. So
 -- does an age of `keep_ms`, and being older than `most` others.
@@ -6,11 +6,12 @@
 -- KEYS     head texts times
 -- ARGV     keep_ms:int most:int
 -- REST     field text
+-- RETURNS  stored
 -- USES     clock
 
 local DROPPED_MAX = 2000
 
-if redis.call('EXISTS', head) == 0 then return end
+if redis.call('EXISTS', head) == 0 then return 0 end
 local now = clock()
 local function drop(fields)
   if #fields == 0 then return end
@@ -32,3 +33,4 @@ if excess > 0 then drop(redis.call('ZRANGE', times, 0, excess - 1)) end
 if redis.call('HLEN', texts) ~= redis.call('ZCARD', times) then redis.call('UNLINK', texts, times) end -- one is evicted
 redis.call('PEXPIRE', texts, keep_ms)
 redis.call('PEXPIRE', times, keep_ms)
+return 1

@@ -1,4 +1,4 @@
-"""What the processes of a queue tell operators: `engine.activity`. `redbroker/jobs/activity.py` reads the texts.
+"""What the processes of a queue report to operators: `engine.activity`. `redbroker/jobs/activity.py` reads the texts.
 
 No job depends on it. So it has limits, expires, is not stored while Redis is too full, and a failover may lose it.
 """
@@ -22,7 +22,7 @@ LIMITS: Mapping[Part, tuple[int, int]] = {
 """For how many ms a part keeps a text, and how many it keeps."""
 
 
-class Told(NamedTuple):
+class Report(NamedTuple):
     """A text, and when Redis has stored it."""
 
     time_ms: int
@@ -43,7 +43,7 @@ class Activity:
         words = (*LIMITS[part], *(word for each in texts.items() for word in each))
         await self._storage.run(script("store_activity"), (keys.head, *keys.activity(part)), words)
 
-    async def read(self, queue: str, part: Part, names: Sequence[str] | None = None) -> dict[str, Told]:
+    async def read(self, queue: str, part: Part, names: Sequence[str] | None = None) -> dict[str, Report]:
         """The texts with these names, or all."""
         key, _ = GroupKeys(self._prefix, queue).activity(part)
         if names is None:
@@ -52,7 +52,7 @@ class Activity:
         else:
             values = await self._storage.call(key, "HMGET", key, *names) if names else []
         parts = {name: value.partition(b" ") for name, value in zip(names, values, strict=True) if value}
-        return {name: Told(int(time_ms), text) for name, (time_ms, _, text) in parts.items()}
+        return {name: Report(int(time_ms), text) for name, (time_ms, _, text) in parts.items()}
 
     async def now_ms(self, queue: str) -> int:
         """The time of the Redis server that has the texts."""

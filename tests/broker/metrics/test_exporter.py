@@ -160,8 +160,11 @@ async def test_the_backlog_of_a_share_group_is_exported(valkey: Server) -> None:
         await member.say("accept", 0, 1)
         await member.say("release", 2, delay_ms=60_000)
         await engine.delayed.add(topic, 0, GROUP, b"", int(time.time() * 1000) + 60_000, id=new_id())
-        told = {"ann": b'{"process":"a:1","jobs":{"x":70000,"y":1}}', "dead": b'{"process":"a:2","jobs":{"z":900000}}'}
-        await engine.activity.store(GROUP, "running", told)
+        report = {
+            "ann": b'{"process":"a:1","jobs":{"x":70000,"y":1}}',
+            "dead": b'{"process":"a:2","jobs":{"z":900000}}',
+        }
+        await engine.activity.store(GROUP, "running", report)
         found = await scraped(served)
     assert 70 <= found["redbroker_queue_running_seconds"][labels(group=GROUP)] < 100
     at = {"group": GROUP, "topic": "jobs", "partition": 0}
