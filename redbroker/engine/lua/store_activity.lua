@@ -1,4 +1,4 @@
--- store_activity: stores what a process reports to operators about the jobs of a queue. It does nothing without the group.
+-- store_activity: stores what a process reports about the jobs of a queue. It does nothing without the group.
 --
 -- `texts` has "<time> <text>" of each field, and `times` the fields by this time. An empty text deletes its field. So
 -- does an age of `keep_ms`, and being older than `most` others.

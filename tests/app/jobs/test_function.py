@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from redbroker import Job, RedBroker, Retry
-from redbroker.app.jobs import job_processor
+from redbroker.app.jobs import job_processor, options
 from tests.support.servers import Server
 from tests.support.type_checker import mypy_report
 from tests.support.waiting import until
@@ -260,3 +260,46 @@ def test_type_checkers_know_the_parameters(tmp_path: Path) -> None:
     assert [line.rpartition(" ")[2].replace("builtins.", "") for line in lines] == [
         '"str"', '"bytes"', '"bytes"', "[arg-type]", "[call-arg]",
     ], lines  # fmt: skip
+
+
+@pytest.mark.virtual_time
+async def test_jobs_of_an_unknown_function_hold_up_no_other(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They are due again faster than they are returned, and are more than may be in flight."""
+    monkeypatch.setattr(job_processor, "UNKNOWN_PAUSE_MS", 1)
+    monkeypatch.setattr(options, "IN_FLIGHT_MAX", 50)
+    app = RedBroker(valkey.url)
+    known = app.queue("work").function(name="known", result=True)(lambda: 7)
+    async with app.sending():
+        await asyncio.gather(*(app.send_bytes("work", b'{"function":"new","arguments":{}}') for _ in range(200)))
+        sent = await known.send()
+    async with app:
+        assert await app.job(sent.id).result(5) == 7
+
+
+@pytest.mark.virtual_time
+async def test_a_schedule_runs_once_after_each_deploy_or_the_log_says_that_it_stays(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def deploy(**declared: Any) -> tuple[int, str]:
+        app, runs = RedBroker(valkey.url), []
+        queue = app.queue("work", priorities=True)
+        queue.function(name="other")(lambda: None)
+
+        async def bill() -> None:
+            runs.append(1)
+
+        if declared:
+            queue.function(**declared)(bill)
+        caplog.clear()
+        async with app:
+            await asyncio.sleep(0.5)
+            runs.clear()
+            await asyncio.sleep(30)
+        return len(runs), "".join(each for each in caplog.messages if "earlier schedule" in each)
+
+    assert await deploy(every="10s") == await deploy(every="10s", priority="high") == (3, "")
+    runs, warning = await deploy(name="bill")
+    assert (runs, "bill has no every=" in warning) == (3, True)
+    assert (await deploy())[1].endswith(
+        "is not in this process, but its earlier schedule continues. Fix: redbroker queue cancel work bill"
+    )

@@ -543,3 +543,16 @@ async def test_finished_jobs_are_deleted_after_keep_and_others_never() -> None:
         await t.advance(86400)
         assert await t.sent("emails") == []
         assert len(await t.records("emails.dlq")) == 1
+
+
+@pytest.mark.parametrize("name", ["job-id", "job-result", "job-unique"])
+async def test_the_headers_of_jobs_are_reserved(name: str) -> None:
+    app, emails, seen = service()
+    with pytest.raises(ValueError, match=f"{name} is reserved"):
+        emails.every("1h", Email("ann"), unique="news", headers={name: "x"})
+    async with app.test() as t:
+        for headers in ({name: "x"}, [(name, b"x")], iter([("trace", "1"), (name, None)])):
+            with pytest.raises(ValueError, match=f"{name} is reserved"):
+                await emails.send(Email("ann"), headers=headers, delay=1)
+        await t.advance(2)
+    assert seen == []
