@@ -89,9 +89,15 @@ async def report(engine: Engine, asked: Question) -> dict[str, Any]:
 
 
 def _with_rest(parts: list[Part], used: int, overhead: int) -> list[Part]:
-    """Add what is not in keys. If the keys seem to need more than Redis uses, all of them become smaller estimates."""
+    """Add what is not in keys. If the keys seem to need more than Redis uses, the estimates become smaller."""
     if (measured := sum(each.memory_bytes for each in parts)) > used:
-        parts = [each._replace(memory_bytes=each.memory_bytes * used // measured, estimated=True) for each in parts]
+        kept = [each for each in parts if not each.estimated]
+        if sum(each.memory_bytes for each in kept) > used - overhead:  # keys were deleted meanwhile
+            kept = []
+        sure = sum(each.memory_bytes for each in kept)
+        share = max(0, used - overhead - sure) / (measured - sure)
+        shrunk = (each for each in parts if not kept or each.estimated)
+        parts = kept + [each._replace(memory_bytes=int(each.memory_bytes * share), estimated=True) for each in shrunk]
     rest, estimated = used - sum(each.memory_bytes for each in parts), any(each.estimated for each in parts)
     own = min(rest, overhead)
     return [*parts, Part("redis", None, own, own < overhead), Part("unknown", None, rest - own, estimated)]
