@@ -113,9 +113,10 @@ def list_topics(
                 bounds = await admin.bounds_of(cluster, topic)
                 row["records"] = sum(await admin.record_counts(cluster, topic, bounds))
                 row["bytes"], row["bucket_bytes"] = sum(bound.nbytes for bound in bounds), sum(in_bucket or ())
-                row["memory"] = await _memory_of(cluster, topic.name, output)
             if output is Format.TEXT:
                 _show_sizes(rows, tiered=any(buckets))
+            for row in rows:
+                row["memory"] = await _memory_of(cluster, row["topic"], output)
         return rows
 
     settings = cluster_settings(storage)

@@ -52,7 +52,7 @@ def test_topics_have_a_size_in_redis_and_one_in_the_bucket(storage: Server) -> N
     assert (orders["records"], visits["bytes"], visits["bucket_bytes"]) == (104, 0, 0)
     assert orders["bytes"] < 5_000 < 100_000 < orders["bucket_bytes"]
     heading = command("topic", "list", "--sizes").lines[0]
-    assert " ".join(heading.split()) == "topic partitions records in redis in bucket"
+    assert " ".join(heading.split()) == "topic partitions records in redis in bucket memory"
     assert "in bucket" in command("topic", "describe", "orders").out
     assert "in bucket" not in command("topic", "describe", "visits").out
 

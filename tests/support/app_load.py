@@ -60,11 +60,16 @@ async def main(url: str) -> None:
         if mail % 10 == 0:
             raise ValueError("no such address")
 
+    @queues.queue("exports").function(result=True)
+    async def export() -> str:
+        return "export.pdf"
+
     app.stream("orders").group_by_key().count(store="orders-by-customer").to("totals")
     app.metrics(registry)
     server, _ = start_http_server(0, "127.0.0.1", registry)
     print(f"127.0.0.1:{server.server_port}", flush=True)
     async with app, queues:
+        await export.send()
         number = 0
         while True:
             await orders.send(number, key=str(number % 7))
