@@ -19,7 +19,8 @@ def test_each_visitor_sees_the_memory_of_what_they_may_describe(valkey: Server) 
         root, ann, bob = (Person(site, name) for name in ("root", "ann", "bob"))
         assert f"delayed jobs mails {delayed}" in text_of(root.get("/memory"))
         links = set(re.findall(r'<td class="data"><a href="(.*?)"', root.get("/memory").text))
-        assert len(links) >= 3 and {root.get(link).status_code for link in links} == {200}
+        assert {"/queues/mails", "/topics/orders/groups"} <= links
+        assert {root.get(link).status_code for link in links} == {200}
         [row] = ann.rows("/memory")
         assert row.startswith(f"records orders {size(real(valkey, 'rb:{orders:*'))}")
         assert "used by Redis" not in ann.get("/memory").text
