@@ -75,7 +75,7 @@ def describe(
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
-    """Show the graph of an application, its tasks with owner and lag, and the size of its stores."""
+    """Show the graph of an application, its tasks with owner and lag, late records, and the size of its stores."""
 
     async def work(engine: Engine) -> None:
         application = await described(engine, name)

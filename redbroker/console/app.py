@@ -33,6 +33,7 @@ from redbroker.console.pages import (
     queues,
     quotas,
     resending,
+    streams,
     topic,
     topic_changes,
     topics,
@@ -66,7 +67,7 @@ NO_MEMORY = "This page needs more memory than the console may use; fix: show few
 
 PARTS = (
     acls, audit, charts, dead_letters, find, group_changes, groups, keys, memory, message, messages, overview, produce,
-    queues, quotas, resending, topic, topic_changes, topics, transactions, users,
+    queues, quotas, resending, streams, topic, topic_changes, topics, transactions, users,
 )  # fmt: skip
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from redbroker.admin.lookups import topic_named
 from redbroker.admin.over_redis import OverRedis
 from redbroker.console.access import Right
+from redbroker.console.stores import StoreSizes
 from redbroker.console.values import Shown
 from redbroker.engine.storage_url import storage_name
 
@@ -41,6 +42,7 @@ class Console:
     history: History
     checkup: Checkup
     schemas: SchemaValues
+    stores: StoreSizes = field(default_factory=StoreSizes)
 
     async def load_schemas(self, records: Iterable[Record]) -> str:
         """Wait a moment for the schemas of the records on a page. Returns why they are not decoded, or ""."""

@@ -127,6 +127,9 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
                           delivered                number of the last commit whose outputs are in internal topics
                           sent <topic>             stream time up to which it has sent everything to an internal topic
                           latest <topic>           largest stream time of the records that it has sent there
+                          dropped                  JSON: [[operation, "late" | "skipped" | "dead", records], …]
+                          counting                 the last epoch whose owner stores `dropped`
+                          uncounted                1 if an owner before that has committed without it
     outbox       list     "<topic> <partition> <record batch>": outputs that may not be in their partitions yet
     store:<NAME>          hash  key -> value; sliding windows and sessions: key -> all its windows
     store:<NAME>:<start>  hash  key -> value in the window that begins at this time

@@ -1,9 +1,11 @@
-"""What operators count: one place per task, which metrics read."""
+"""What operators count: one place per task, which metrics read. Its commits store the dropped records."""
 
 from __future__ import annotations
 
 from collections import Counter
 from typing import TYPE_CHECKING
+
+import orjson
 
 if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import Changes
@@ -11,6 +13,12 @@ if TYPE_CHECKING:
 
 
 COMMITS = "", "commits"
+DROPPED = "late", "skipped", "dead"
+
+
+def read_dropped(stored: bytes | None) -> Counter[tuple[str, str]]:
+    """The counts in the field `dropped` of a task."""
+    return Counter({(operation, event): count for operation, event, count, *_ in orjson.loads(stored or b"[]")})
 
 
 class Counts:
@@ -27,6 +35,12 @@ class Counts:
     def __init__(self, total: Counter[tuple[str, str]] | None = None) -> None:
         self.total: Counter[tuple[str, str]] = Counter() if total is None else total
         self._batch: Counter[tuple[str, str]] = Counter()
+        self._dropped: Counter[tuple[str, str]] = Counter()  # by all owners of the task
+        self._key, self._has_changed = b"", False
+
+    def begin(self, key: bytes, dropped: bytes | None) -> None:
+        """Continue after the last commit. `key` is that of the task."""
+        self._key, self._dropped = key, read_dropped(dropped)
 
     def add(self, operation: str, event: str, number: int = 1) -> None:
         """Count records."""
@@ -46,13 +60,20 @@ class Counts:
     def accept(self) -> None:
         if self._batch:
             self.total.update(self._batch)
+            for name, count in self._batch.items():
+                if count and name[1] in DROPPED:
+                    self._dropped[name] += count
+                    self._has_changed = True
             self._batch.clear()
 
     def roll_back(self) -> None:
         self._batch.clear()
 
     def save(self, changes: Changes) -> None:
-        """Redis does not store counts."""
+        if self._has_changed:
+            rows = [(*name, count) for name, count in self._dropped.items()]
+            changes.add("HSET", self._key, ["dropped", orjson.dumps(rows)], step=2)
+            self._has_changed = False
 
     def saved(self) -> None:
         self.total[COMMITS] += 1

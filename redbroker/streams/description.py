@@ -26,7 +26,7 @@ class Described(BaseModel):
 class Operation(Described):
     """A node. `topic` is that of a source or sink; for other operations, it receives late records.
 
-    A sink without a topic sends each record to another one.
+    A sink without a topic sends each record to another one. `table` is the store that a global join reads.
     """
 
     name: str
@@ -34,6 +34,7 @@ class Operation(Described):
     parents: list[str] = []
     topic: str | None = None
     stores: list[str] = []
+    table: str | None = None
 
     def __str__(self) -> str:
         if self.operation in ("source", "sink"):

@@ -351,6 +351,7 @@ class Stream(Flow[K, V]):
             return TableLookup(task, label, rows, joiner, left=how == "left", needs_key=False)
 
         node = self._add("global_join", make, name=label)
+        node.table = table.store
         return Stream(self._app, node, self._key, self._types.value, self._rekeyed)
 
     def to_table(self, *, store: str | None = None, name: str | None = None, ttl: Span | None = None) -> Table[K, V]:

@@ -67,6 +67,7 @@ class Node:
     idle_ms: int | None = None
     is_timed: bool = False
     feeds_windows: bool = False
+    table: str | None = None  # the store that a global join reads
 
     @property
     def named_by(self) -> str:
@@ -278,7 +279,7 @@ class Topology:
                 operations=[
                     Operation(
                         name=node.name, operation=node.operation, parents=[parent.name for parent in node.parents],
-                        topic=node.topic, stores=list(node.stores),
+                        topic=node.topic, stores=list(node.stores), table=node.table,
                     )
                     for node in each.nodes
                 ],

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 
-from redbroker import RedBroker
+from redbroker import Connection, RedBroker
 from tests.support.command import as_json, command, failure, own_process
 from tests.support.notes import noted
 from tests.support.servers import Server
+from tests.support.shop_streams import leave_waiting, run_shop
 from tests.support.streams import until_settled
 
 
@@ -89,3 +90,19 @@ def test_an_application_of_a_later_version_hides_no_other(storage: Server) -> No
     command("topic", "create", "strange")
     error = failure(1, "topic", "add-partitions", "strange", "--to", "9")
     assert "unknown form (parts), which only a later version" in error
+
+
+def test_late_records_and_the_lag_of_each_input_are_shown(storage: Server) -> None:
+    async def use() -> None:
+        async with Connection(storage.unix_url) as connection:
+            await run_shop(connection)
+            await leave_waiting(connection)
+
+    asyncio.run(use())
+    seen = as_json("streams", "describe", "shop")
+    assert [seen[key] for key in ("lag", "late", "skipped", "dead", "is_counted_from_start")] == [13, 3, 1, 0, True]
+    assert seen["tasks"][1]["inputs"] == [{"topic": "customers", "lag": 4}, {"topic": "orders", "lag": 2}]
+    text = " ".join(command("streams", "describe", "shop").out.split())
+    assert "lag 13 records 3 late records" in text
+    assert "customers 4, orders 2" in text
+    assert "orders-source 0 1 0 per-minute 3 0 0" in text

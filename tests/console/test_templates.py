@@ -19,6 +19,7 @@ from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.jobs.activity import Period, record_key
 from redbroker.machines.share_group import ShareHeartbeat
 from tests.support.console import Site
+from tests.support.streams import until_settled
 
 PAGES_MAX = 90
 PHONE = {"width": 390, "height": 800}
@@ -42,6 +43,10 @@ async def fill(connection: Connection) -> None:
     async with Admin(connection) as admin, Producer(connection) as producer:
         await admin.create_topic("orders", 2)
         await admin.create_topic("orders.dlq", 1)
+        app = RedBroker(connection, application_id="shop")
+        app.stream("orders").filter(bool, name=GROUP).group_by_key().count(store=f"{GROUP}-store")
+        async with app:
+            await until_settled(app)
         for number, value in enumerate(VALUES):
             headers = [(HOSTILE, value and value[:10_000]), ("h", HOSTILE.encode())]
             await producer.send("orders", value, key=(value or b"")[:100_000], headers=headers, partition=number % 2)
@@ -169,6 +174,7 @@ def test_on_every_page_hostile_values_stay_text_and_a_phone_shows_every_column(s
     site.run(fill)
     found = pages(site)
     assert any(path.startswith("/dead-letters/orders.dlq/0/") for path in found), found
+    assert "/stream?name=shop" in found
     tab.set_viewport_size(PHONE)
     for path in found:
         response = tab.goto(path, wait_until="load")

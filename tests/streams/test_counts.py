@@ -6,7 +6,10 @@ from collections.abc import Callable
 
 import pytest
 
-from redbroker import RedBroker
+from redbroker import RedBroker, tumbling
+from redbroker.admin.reports.applications import described
+from redbroker.admin.reports.streams import snapshot
+from redbroker.engine.keys import TaskKeys
 from redbroker.streams.flow import Flow
 from redbroker.streams.stream import Stream
 from tests.support.streams import send_together
@@ -30,3 +33,14 @@ async def test_records_without_key_or_value_are_skipped(
     async with app.test() as t:
         await send_together(t, "in", [("a", 1, 1), (None, 2, 1), ("c", None, 1)])
         assert sum(each["skipped"] for each in app.health()["streams"]["operations"].values()) == skipped
+
+
+async def test_a_commit_that_is_rejected_counts_nothing(app: RedBroker) -> None:
+    app.stream("in", partitions=1).group_by_key().windowed_by(tumbling("1s")).count(store="seconds")
+    async with app.test() as t:
+        await send_together(t, "in", [("a", 1, 9_000), ("a", 1, 1)])
+        key = TaskKeys(t.engine.settings.key_prefix, "test", "in", 0).task
+        await t.engine.storage.call(key, "HSET", key, "commit", 0)  # as after a failover: the task is taken again
+        await send_together(t, "in", [("a", 1, 2), ("a", 1, 3)])
+        assert app.health()["streams"]["operations"]["seconds"]["late"] == 5, "two were processed twice"
+        assert (await snapshot(t.engine, await described(t.engine, "test")))["late"] == 3

@@ -1,4 +1,4 @@
-"""The search field at the top of all pages: finds topics and groups by a part of their name.
+"""The search field at the top of all pages: finds topics, groups and stream applications by a part of their name.
 
 The page for unknown addresses offers the similar ones.
 """
@@ -18,6 +18,7 @@ from starlette.routing import Route
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.console.context import console_of, visitor_of
+from redbroker.console.pages.streams import visible_applications
 from redbroker.console.rendering import page
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ SIMILAR_MAX = 5
 NAME_CHARS_MAX = 249
 WAIT_S = 1.0
 FOR_COMMANDS = re.compile(r"; `redbroker \w+ list` shows all \w+\.$")
-PAGES = ("topics", "groups", "queues", "dead-letters", "transactions", "access", "audit")
+PAGES = ("topics", "groups", "queues", "streams", "dead-letters", "transactions", "access", "audit")
 
 
 async def find(request: Request) -> Response:
@@ -61,12 +62,14 @@ async def not_found(request: Request, sentence: str) -> Response:
 async def links(
     request: Request, name: str, choose: Callable[[str, list[str]], list[str]]
 ) -> list[tuple[str, str, str]]:
-    """Return the URL, kind and name of chosen topics and groups, of those that the visitor may see."""
+    """Return the URL, kind and name of chosen topics, applications and groups, of those that the visitor may see."""
     engine, visitor = console_of(request).engine, visitor_of(request)
     await engine.topics.reload()
     topics = [each for each in sorted(engine.topics.all()) if visitor.sees_topic(each)]
     groups = [each.name for each in sorted(await engine.groups.list()) if visitor.sees_group(each.name)]
     found = [(f"/topics/{each}", "topic", each) for each in choose(name, topics)]
+    applications = choose(name, list(await visible_applications(request)))
+    found += [(f"/stream?{urlencode({'name': each})}", "stream application", each) for each in applications]
     return found + [(f"/group?{urlencode({'name': each})}", "group", each) for each in choose(name, groups)]
 
 

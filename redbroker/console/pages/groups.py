@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from redbroker.admin.groups import not_found
 from redbroker.admin.reports import Question
-from redbroker.admin.reports.groups import rows_of, snapshot
+from redbroker.admin.reports.groups import is_application, rows_of, snapshot
 from redbroker.base.errors import KafkaError
 from redbroker.console.access import Right
 from redbroker.console.context import cluster_of, console_of, visitor_of
@@ -116,6 +116,7 @@ async def group(request: Request) -> Response:
         partitions=sorted(behind, key=lambda row: (row["topic"], row["partition"])), partition_count=len(partitions),
         lag=found["lag"], lag_s=found["lag_s"], charted=visitor.sees_whole_group(name, console.history.lag_rows),
         may_move=visitor.changes(Right.READ_GROUP, name), may_delete=visitor.changes(Right.DELETE_GROUP, name),
+        is_application=await is_application(console.engine, Question(name)),
     )  # fmt: skip
 
 

@@ -15,6 +15,7 @@ from redbroker.admin.reports.topics import records_in_ranges
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.console.access import Right
 from redbroker.console.context import console_of, from_console, topic_of, visitor_of
+from redbroker.console.pages.streams import visible_applications
 from redbroker.console.rendering import page
 from redbroker.console.search.fields import field_pattern
 from redbroker.console.search.matching import pattern
@@ -62,7 +63,7 @@ async def messages(request: Request) -> Response:
         wrong = str(error)
     return page(
         request, "messages/messages.html", 400 if wrong else 200, topic=topic, query=query, part=part, wrong=wrong,
-        partitions_max=PARTITIONS_MAX,
+        partitions_max=PARTITIONS_MAX, applications=list(await visible_applications(request, topic.name)),
         may_send=visitor.changes(Right.WRITE_TOPIC, topic.name),
     )  # fmt: skip
 

@@ -15,6 +15,7 @@ from redbroker.console.context import cluster_of, console_of, topic_of, visitor_
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
 from redbroker.console.listing import Listing
+from redbroker.console.pages.streams import visible_applications
 from redbroker.console.rendering import page
 from redbroker.console.summary import duration
 from redbroker.engine.health.status import COUNT_CALLS_MAX
@@ -61,7 +62,8 @@ async def groups(request: Request) -> Response:
     """`/topics/NAME/groups`. The other pages of the topic renew their summary from this one."""
     topic = await topic_of(request)
     await console_of(request).history.refresh()
-    return page(request, "topics/topic_groups.html", topic=topic)
+    applications = list(await visible_applications(request, topic.name))
+    return page(request, "topics/topic_groups.html", topic=topic, applications=applications)
 
 
 def meaning(name: str, value: str | None) -> str:

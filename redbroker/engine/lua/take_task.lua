@@ -6,14 +6,19 @@
 --
 -- `producer_id` is stored if the task is new. Its outputs have this producer id, whatever process sends them.
 --
+-- Owners of version 0.7 do not count dropped records, and leave `counting` as it is. So it shows whether the last owner
+-- has counted.
+--
 -- KEYS     task outbox
 -- ARGV     owner producer_id
 -- RETURNS  fields entries
 -- USES     allow_when_full clock
 
 allow_when_full(task)
-local epoch = math.max(tonumber(redis.call('HGET', task, 'epoch') or 0) + 1, clock())
-redis.call('HSET', task, 'epoch', string.format('%d', epoch), 'owner', owner)
+local before, counting, commits = unpack(redis.call('HMGET', task, 'epoch', 'counting', 'commit'))
+if counting ~= before and commits ~= '0' then redis.call('HSET', task, 'uncounted', 1) end
+local epoch = string.format('%d', math.max(tonumber(before or 0) + 1, clock()))
+redis.call('HSET', task, 'epoch', epoch, 'counting', epoch, 'owner', owner)
 redis.call('HSETNX', task, 'producer', producer_id)
 redis.call('HSETNX', task, 'commit', 0)
 return {redis.call('HGETALL', task), redis.call('LRANGE', outbox, 0, -1)}

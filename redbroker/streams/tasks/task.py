@@ -186,6 +186,7 @@ class Task:
         """
         fields = await self.commits.take(owner, self.engine.producer_ids.new_transactional())
         self._is_new = fields["commit"] == b"0"
+        self.counts.begin(self.keys.task, fields.get("dropped"))
         self.time = StreamTime(fields, internal=any(each.awaited for each in self.subtopology.sources))
         self.outputs = Outputs(self.engine, self.keys, self.partition, fields)
         self._states[self.keys.outbox] = self.outputs
