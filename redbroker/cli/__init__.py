@@ -2,7 +2,7 @@
 
     dev worker voter cluster                  run a broker
     topic produce consume group lag           use it
-    queue                                     show job queues, send their dead letters again
+    queue                                     show job queues and their jobs; cancel, pause, redrive
     streams                                   show stream applications, delete their state
     transaction dlq                           end what hangs, repair what failed
     user acl quota                            say who may use it, and how much

@@ -22,7 +22,7 @@ COMMANDS = {
     "group": "Show, move and delete consumer groups.",
     "lag": "Show how far groups are behind, in records and in time."
     " The time is the age of the oldest uncommitted record.",
-    "queue": "Show job queues, and send their dead letters again.",
+    "queue": "Show job queues, cancel or start their jobs, and pause them.",
     "streams": "Show stream applications, and delete their state.",
     "transaction": "Show transactions, and abort those that hold up consumers.",
     "dlq": "Show dead letters, and send them to their topics again.",

@@ -64,6 +64,7 @@ async def main(url: str) -> None:
     async def export() -> str:
         return "export.pdf"
 
+    app.queue("reports").function(name="report", every="1s")(lambda: None)
     app.stream("orders").group_by_key().count(store="orders-by-customer").to("totals")
     app.metrics(registry)
     server, _ = start_http_server(0, "127.0.0.1", registry)

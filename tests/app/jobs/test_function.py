@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from redbroker import Job, RedBroker, Retry
-from redbroker.app.jobs import job_processor, options
+from redbroker.app.jobs import job_processor, options, runner
 from tests.support.servers import Server
 from tests.support.type_checker import mypy_report
 from tests.support.waiting import until
@@ -265,7 +265,15 @@ def test_type_checkers_know_the_parameters(tmp_path: Path) -> None:
 @pytest.mark.virtual_time
 async def test_jobs_of_an_unknown_function_hold_up_no_other(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     """They are due again faster than they are returned, and are more than may be in flight."""
-    monkeypatch.setattr(job_processor, "UNKNOWN_PAUSE_MS", 1)
+    monkeypatch.setattr(job_processor, "UNKNOWN_PAUSE_MS_MAX", 15)
+    monkeypatch.setattr(runner, "AHEAD_MAX", 0)
+    lock = runner.QueueRunner._lock
+
+    async def slowly(self: runner.QueueRunner, most: int) -> bool:
+        await asyncio.sleep(0.02)
+        return await lock(self, most)
+
+    monkeypatch.setattr(runner.QueueRunner, "_lock", slowly)
     monkeypatch.setattr(options, "IN_FLIGHT_MAX", 50)
     app = RedBroker(valkey.url)
     known = app.queue("work").function(name="known", result=True)(lambda: 7)
