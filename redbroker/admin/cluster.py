@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 DELIVERY_TIMEOUT_MS = 30_000
 """For so long, commands and the console try to store a record in Redis."""
 
-QueueChange = Literal["cancel", "run", "pause", "resume"]
+QueueChange = Literal["cancel", "run", "pause", "resume", "empty"]
 
 
 class RefusedError(UsageError):
@@ -148,7 +148,10 @@ class Cluster(Protocol):
         """
 
     async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
-        """Change a queue, or one of its jobs. Returns `no queue`, `unchanged`, or a `Changed` of `jobs/changes.py`."""
+        """Change a queue, or one of its jobs. Returns `no queue`, `unchanged`, or a `Changed` of `jobs/changes.py`.
+
+        The outcome of `empty` is the number of jobs.
+        """
 
     async def abort_transaction(self, transactional_id: str, number: int) -> bool:
         """Abort the transaction with this number, and never a later one. False if it is no longer open."""

@@ -35,7 +35,8 @@ async def effects(
 ) -> list[str]:  # fmt: skip
     """The sentences for a change of the topic or group with this name. An error becomes one, and prevents no change.
 
-    `offsets` are those of a trim or seek, and `emptied` its partitions with "end". `after` has the new configs.
+    `offsets` are those of a trim or seek, and `emptied` its partitions with "end". `after` has the new configs,
+    if they are known.
     """
     found: list[str] = []
     try:
@@ -54,7 +55,7 @@ async def effects(
             topic = await find_topic(cluster, each)
             cut = {at.partition: offset for at, offset in (offsets or {}).items() if at.topic == each}
             ends = [at.partition for at in emptied if at.topic == each]
-            if after is not None:
+            if change == "configure":
                 found += [sentence async for sentence in _of_configs(cluster, topic, after)]
             else:
                 found += [sentence async for sentence in _of_topic(cluster, change, name, topic, cut, ends)]
@@ -96,7 +97,7 @@ async def _of_topic(
         if lost + delayed:
             yield f"{who} {'skips' if of_group else 'loses'} {_some(lost, delayed, noun, topic)}."
         if outside["delayed"] > delayed:
-            kept, fix = _some(outside["delayed"], 0, "delayed job", topic), f"queue empty {owner} --storage URL"
+            kept, fix = _some(outside["delayed"], 0, "delayed job", topic), f"queue empty {owner}"
             yield f"{who} keeps {kept}, which Kafka's requests cannot remove. Fix: redbroker {fix}"
         if outside["schedules"]:
             yield f"{who} {'keeps' if cut else 'loses'} {_some(outside['schedules'], 0, 'schedule', topic)}."
@@ -110,17 +111,22 @@ async def _of_topic(
             yield f"{topic.name} belongs to the state of {owner}, whose results can be wrong until it is reset."
 
 
-async def _of_configs(cluster: Cluster, topic: Topic, after: Topic) -> AsyncIterator[str]:
+async def _of_configs(cluster: Cluster, topic: Topic, after: Topic | None) -> AsyncIterator[str]:
+    is_unknown, after = after is None, after or topic
     (old_ms, old_bytes), (time_ms, nbytes) = (
         (each.retention_ms, each.retention_bytes) if each.deleting else (-1, -1) for each in (topic, after)
     )
     by_time, by_size = time_ms not in (-1, old_ms), nbytes not in (-1, old_bytes)
     by_key = after.compacted and not topic.compacted
-    for (kind, owner), work in (await work_in(cluster, topic) if by_time or by_size or by_key else {}).items():
+    for (kind, owner), work in (
+        await work_in(cluster, topic) if is_unknown or by_time or by_size or by_key else {}
+    ).items():
         if owner is None:
             yield HIDDEN.format(topic.name)
             continue
         has = f"{WORDS[kind][0]} {owner} has {_some(work['open'], work['delayed'], WORDS[kind][1], topic)}."
+        if is_unknown:
+            yield f"{has} Retention and compaction delete these, too."
         if by_time:
             limit = Position("time", max(0, time.time_ns() // 1_000_000 - time_ms))
             cut = await resolve(cluster, topic, limit, range(topic.partitions))

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, TypedDict
 from redbroker.admin.cluster import MovedMeanwhileError, RefusedError
 from redbroker.admin.lookups import find_topic, quoted
 from redbroker.admin.positions import Place, PlaceError, Position, exact_offsets, resolve
-from redbroker.admin.reports.queues import topic_names
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, did_you_mean
 from redbroker.base.retry_topics import retry_stems
 from redbroker.base.types import TopicPartition
@@ -100,8 +99,8 @@ async def selected(cluster: Cluster, name: str, words: Collection[str]) -> tuple
             if cluster.topics().get(each) and each not in skipped:
                 found[each].add(partition)
         if (await cluster.report("group.offsets", name) or {}).get("share") and name in cluster.topics():
-            for each in topic_names(cluster.topics(), name):  # also where no job has run yet
-                found[each] |= set(range(cluster.topics()[each].partitions))
+            for row in (await snapshot(cluster, name))["partitions"]:  # of a queue, also where no job has run yet
+                found[row["topic"]].add(row["partition"])
         if not found:
             raise UsageError(f"group {name} has no committed offsets; fix: name topics with --topic")
     return {each: sorted(found[each]) for each in sorted(found)}, sorted(left_out)

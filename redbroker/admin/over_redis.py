@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
@@ -22,7 +23,8 @@ from redbroker.base.errors import KafkaError, raised
 from redbroker.base.types import TopicPartition, portions
 from redbroker.engine.audit.changes import assignments, places
 from redbroker.engine.groups.offsets import Commit
-from redbroker.engine.metadata.configs import PAUSED
+from redbroker.engine.metadata.configs import PAUSED, queue_of
+from redbroker.machines.share_group import ShareGroup
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -30,6 +32,8 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import Bounds, Read, ReadResult
     from redbroker.engine.metadata.topic import Topic
     from redbroker.settings.kafka_configs.values import ConfigValue
+
+log = logging.getLogger(__name__)
 
 TRIMMED_AT_ONCE = 1_000
 JOB_CHANGE_S = 10.0
@@ -83,6 +87,8 @@ class OverRedis(Cluster):
     async def delete_topic(self, name: str) -> None:
         async with self._changing_topic("delete topic", name):
             await self.engine.topics.delete(name)
+        for queue in {name, queue_of(name)}:
+            await self._forget_queue(queue)
 
     async def add_partitions(self, name: str, to: int, *, validate_only: bool = False) -> Topic:
         async with self._changing_topic("add partitions", name, validate_only, partitions=str(to)):
@@ -186,6 +192,8 @@ class OverRedis(Cluster):
         errors = await self.engine.groups.delete(names)
         for name, error in zip(names, errors, strict=True):
             await self.caller.changed("delete group", group=name, failure=error)
+            if error is None:
+                await self._forget_queue(name)
         return errors
 
     async def move_offsets(
@@ -237,6 +245,8 @@ class OverRedis(Cluster):
         from redbroker.jobs.changes import QueueChanges  # it loads pydantic
 
         exists, configs = await queues.exists(self.engine, queue), self.engine.topics.configs
+        if change == "empty":
+            return str(await self._empty(queue)) if exists else "no queue"
         jobs, is_pause = QueueChanges(self.engine, queue, JOB_CHANGE_S), change == "pause"
         subject = {"job": job} if change in ("cancel", "run") else {}
         async with self.caller.changing(f"{change} {'job' if subject else 'queue'}", queue=queue, **subject) as logged:
@@ -252,6 +262,34 @@ class OverRedis(Cluster):
             if outcome != "done":
                 logged.clear()
         return outcome
+
+    async def _empty(self, queue: str) -> int:
+        from redbroker.jobs.emptying import skip_waiting
+
+        names = [
+            each for each in queues.topic_names(self.topics(), queue) if await queue_with(self.engine, each) == queue
+        ]
+        partitions = [
+            (topic, n) for topic in filter(None, map(self.topics().get, names)) for n in range(topic.partitions)
+        ]
+        async with self.caller.changing("empty queue", queue=queue) as logged:
+            removed = await self.remove_delayed(TopicPartition(topic.name, number) for topic, number in partitions)
+            for topic, number in partitions:
+                removed += await skip_waiting(self.engine, topic, number, queue)
+                logged["jobs"] = str(removed)
+        return removed
+
+    async def _forget_queue(self, name: str) -> None:
+        """Delete the configs of a queue whose group and topics are gone. Other groups keep theirs, as in Kafka."""
+        engine, configs = self.engine, self.engine.topics.configs
+        try:
+            if configs.is_queue(name) and not isinstance(await engine.groups.get(name), ShareGroup):
+                await engine.topics.reload()
+                if not any(map(engine.topics.get, queues.topic_names(self.topics(), name))):
+                    own = [each for each in configs.of_group(name) if not each.startswith(("consumer.", "streams."))]
+                    await configs.change_group(name, {}, own, noted=False)
+        except KafkaError as error:
+            log.warning("Configs of the queue %s may be left: %s See `redbroker config --group`.", name, error.message)
 
     async def abort_transaction(self, transactional_id: str, number: int) -> bool:
         async with self.caller.changing("abort transaction", transactional_id=transactional_id) as logged:

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 RIGHTS = {
     "cancel": (Right.READ_GROUP, Right.READ_TOPIC),
+    "empty": (Right.READ_GROUP, Right.READ_TOPIC),
     "run": (Right.READ_GROUP, Right.READ_TOPIC, Right.WRITE_TOPIC),
     "pause": (Right.ALTER_CONFIGS_GROUP,),
     "resume": (Right.ALTER_CONFIGS_GROUP,),
@@ -66,7 +67,7 @@ async def queue_jobs(cluster: Cluster, queue: str, state: str, after: str = "", 
 
 async def cancel_job(cluster: Cluster, queue: str, name: str) -> None:
     """Cancel a job, or delete a schedule. Raises `UsageError` if there is none, or if the job cannot be stopped."""
-    if await _change(cluster, queue, "cancel", name) == "running":
+    if await change_queue(cluster, queue, "cancel", name) == "running":
         raise UsageError(
             f"job {quoted(name)} runs, and cannot be stopped, because it was sent without result=; fix: wait for its"
             " end, or pause the queue, stop its process, and cancel the job then"
@@ -75,21 +76,22 @@ async def cancel_job(cluster: Cluster, queue: str, name: str) -> None:
 
 async def run_job(cluster: Cluster, queue: str, name: str) -> None:
     """End the delay or the pause of a job; a schedule sends one more. Raises `UsageError` if none waits."""
-    if await _change(cluster, queue, "run", name) == "running":
+    if await change_queue(cluster, queue, "run", name) == "running":
         raise UsageError(f"job {quoted(name)} runs already")
 
 
 async def pause_queue(cluster: Cluster, queue: str) -> bool:
     """Let no process begin a job. False if the queue was paused already."""
-    return await _change(cluster, queue, "pause") == "done"
+    return await change_queue(cluster, queue, "pause") == "done"
 
 
 async def resume_queue(cluster: Cluster, queue: str) -> bool:
     """End a pause. False if there was none."""
-    return await _change(cluster, queue, "resume") == "done"
+    return await change_queue(cluster, queue, "resume") == "done"
 
 
-async def _change(cluster: Cluster, queue: str, change: QueueChange, name: str = "") -> str:
+async def change_queue(cluster: Cluster, queue: str, change: QueueChange, name: str = "") -> str:
+    """Check the rights, and make a change. Returns its outcome."""
     await cluster.reload_topics()
     for right, resource in rights_for(change, queue, cluster.topics()):
         cluster.caller.require_change(right, resource)

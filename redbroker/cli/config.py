@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from dataclasses import replace
 from difflib import get_close_matches
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -18,13 +19,13 @@ from redbroker.base.logs import printable
 from redbroker.cli.completion import group_names
 from redbroker.cli.output import show
 from redbroker.cli.running import settings_for
-from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, pairs, with_engine
+from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, pairs, warn_of, with_engine
 from redbroker.engine.storage_url import storage_name
 from redbroker.operations.names import check_plain
 from redbroker.operations.wording import counted
 from redbroker.settings.config import ENV_PREFIX, Settings, setting_name
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, OWN_DYNAMIC, RULES
-from redbroker.settings.kafka_configs.values import HIDDEN, without_units
+from redbroker.settings.kafka_configs.values import HIDDEN, static_configs, topic_defaults, without_units
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -130,6 +131,7 @@ async def _change_broker(
     engine: Engine, given: Mapping[str, str], unset: list[str], *, dry_run: bool
 ) -> dict[str, str]:
     """Change broker configs, and return all that are set then."""
+    from redbroker.admin.over_redis import OverRedis
     from redbroker.operations.config_files import broker_configs, config_name
     from redbroker.operations.rules import older_workers, some
 
@@ -137,6 +139,10 @@ async def _change_broker(
     after = _after(engine.topics.configs.broker, changes, unset)
     for name in changes.keys() - BROKER_CONFIGS.keys():  # Kafka's clients may set them, for plugins
         raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} is not a broker config{did_you_mean(name, BROKER_CONFIGS)}")
+    await engine.topics.configs.change_broker(changes, unset, validate_only=True)
+    cluster, defaults = OverRedis(engine), topic_defaults(after, static_configs(engine.settings))
+    for name, topic in sorted(engine.topics.all().items()) if changes or unset else ():
+        await warn_of(cluster, "configure", name, after=replace(topic, defaults=defaults))
     await engine.topics.configs.change_broker(changes, unset, validate_only=dry_run)
     if changes.keys() & OWN_DYNAMIC.keys() and (older := older_workers(engine)):
         print(f"warning: these workers use their own settings until you update them: {some(older)}", file=sys.stderr)

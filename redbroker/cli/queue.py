@@ -12,7 +12,7 @@ import typer
 
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.logs import printable
-from redbroker.cli import dlq
+from redbroker.cli import dlq, queue_removal
 from redbroker.cli.completion import queue_names
 from redbroker.cli.output import console, print_json, print_page, print_result, table, watch
 from redbroker.cli.running import redis_first
@@ -208,6 +208,10 @@ def redrive(
     from redbroker.engine.metadata.configs import dlq_of
 
     dlq.resend(dlq_of(name), every=True, storage=storage, output=output, yes=yes, dry_run=dry_run)
+
+
+app.command()(queue_removal.empty)
+app.command()(queue_removal.delete)
 
 
 def paused(name: str) -> str:

@@ -12,7 +12,8 @@ from redbroker.base.errors import raised
 from redbroker.base.retry_topics import STEM_TOPIC_LENGTH, retry_stems
 from redbroker.base.types import TopicPartition
 from redbroker.engine.log.offset_ranges import load_resent
-from redbroker.engine.metadata.configs import queue_of
+from redbroker.engine.metadata.configs import DLQ, queue_of
+from redbroker.engine.shares.shares import HELD_MAX
 from redbroker.machines.share_group import ShareGroup
 
 if TYPE_CHECKING:
@@ -21,8 +22,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 NUMBERS = ("open", "done", "cancelled", "delayed", "schedules")
-HELD_MAX = 200_000
-"""More ranges than a partition can have in flight."""
 
 
 async def work(engine: Engine, asked: Question) -> list[dict[str, Any]]:
@@ -49,7 +48,10 @@ async def work(engine: Engine, asked: Question) -> list[dict[str, Any]]:
 async def queue_with(engine: Engine, topic: str) -> str | None:
     """The queue whose jobs are in a topic, also if its group was deleted."""
     for name in dict.fromkeys((topic, queue_of(topic))):
-        if engine.topics.configs.is_queue(name) or isinstance(await engine.groups.get(name), ShareGroup):
+        if engine.topics.configs.is_queue(name):
+            return name
+        group = await engine.groups.get(name)
+        if isinstance(group, ShareGroup) and (topic == name or topic in group.read_topics):
             return name
     return None
 
@@ -71,7 +73,9 @@ async def _owners(engine: Engine, topic: str) -> list[tuple[str, str]]:
     elif not found and topic.endswith(("-changelog", "-repartition")):  # of Kafka Streams
         names = {each.name for each in await engine.groups.list() if topic.startswith(f"{each.name}-")}
         found += [("internal", name) for name in sorted(names, key=len)[-1:]]
-    return found
+    configs, keys = engine.topics.configs, (DLQ, "errors.deadletterqueue.topic.name")
+    named = [("letters", name) for name in configs.groups() if topic in map(configs.of_group(name).get, keys)]
+    return [*dict.fromkeys(found + named)]
 
 
 async def _count(

@@ -7,7 +7,7 @@ from typing import Any
 
 from redbroker.app.retries import Retry
 from redbroker.app.topics.declared import DeclaredTopic
-from redbroker.engine.metadata.configs import dlq_of
+from redbroker.engine.metadata.configs import DLQ, dlq_of
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.engine.shares.shares import ShareLimits
 from redbroker.jobs.records import PRIORITIES, Priority
@@ -80,7 +80,7 @@ class QueueOptions:
         """The configs of the share group, for workers that use Kafka's clients.
 
         Their deliveries must not end before the attempts of this SDK. If the dead-letter topic has another name than
-        the default, Kafka's rules for such topics apply, so it is not among the configs.
+        the default, Kafka's rules for such topics apply, so only commands learn its name.
         """
         configs = {
             "share.auto.offset.reset": "earliest",
@@ -91,6 +91,8 @@ class QueueOptions:
         }
         if self.dlq == dlq_of(self.name):
             configs["errors.deadletterqueue.topic.name"] = self.dlq
+        elif self.dlq is not None:
+            configs[DLQ] = self.dlq
         return configs
 
     def level(self, priority: Priority) -> str:

@@ -321,7 +321,7 @@ class Queue(Generic[V]):
             if self.sender.engine.topics.get(name) is not None:
                 log.warning(
                     "Queue %s: its jobs in the topic %s do not run, because the queue has no priorities. Fix:"
-                    " app.queue(%r, priorities=True), or delete the topic.", self.name, name, self.name,
+                    " app.queue(%r, priorities=True). Delete the topic only if empty.", self.name, name, self.name,
                 )  # fmt: skip
         for schedule in self.schedules:
             await self.send(**schedule)

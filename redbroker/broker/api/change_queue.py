@@ -1,7 +1,7 @@
-"""ChangeQueue: Cancels or starts a job, or pauses or resumes a job queue. Kafka does not have this API.
+"""ChangeQueue: Cancels or starts a job, or pauses, resumes or empties a job queue. Kafka does not have this API.
 
-* `change` is cancel, run, pause or resume; another one is UNSUPPORTED_VERSION. `redbroker/admin/queues.py` has the
-  rights of each, and `redbroker/admin/cluster.py` the outcomes.
+* `change` is cancel, run, pause, resume or empty; another one is UNSUPPORTED_VERSION. `redbroker/admin/queues.py` has
+  the rights of each, and `redbroker/admin/cluster.py` the outcomes.
 """
 
 from __future__ import annotations

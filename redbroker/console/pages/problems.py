@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, get_args
 
-from redbroker.engine.health.rejections import REJECTIONS, REJECTS_ALL
+from redbroker.engine.health.rejections import REJECTIONS, REJECTS_ALL, SHORTER
 from redbroker.operations.doctor.findings import STOPS_ALL, alike
 from redbroker.operations.doctor.quorum_health import STOPPED, WELL
 from redbroker.operations.wording import age, counted
@@ -138,7 +138,7 @@ def _faults(master: Master) -> Iterator[tuple[Level, str, str, str]]:
     if master.evicted:
         effect = f"It was full, and has deleted {counted(master.evicted, 'key')}."
         yield "bad", "has lost data", effect, "CONFIG SET maxmemory-policy noeviction"
-    why = f"because {master.share:.0%} of its memory is used. Raise maxmemory, or lower retention.ms."
+    why = f"because {master.share:.0%} of its memory is used. Raise maxmemory, or {SHORTER}."
     if master.memory_level > 1:
         yield "bad", "is full", f"New messages are rejected, {why}", ""
     elif master.memory_level:
@@ -180,7 +180,7 @@ def of_groups(rows: Sequence[Mapping[str, Any]], *, current: bool) -> Iterator[P
             yield Problem("warn", "groups", group, f"The lag of group {group} cannot be read", row["error"])
         elif row["lag_s"] >= (STOPPED_S if empty else BEHIND_S):
             effect = f"{counted(row['lag'], 'message')} of {row['topic']} wait, the oldest for {age(row['lag_s'])}."
-            effect += " Start its consumers, or delete the group." * empty
+            effect += " Start its consumers." * empty
             sentence = f"Group {group} {'has no consumers' if empty else 'is behind'}"
             yield Problem("warn", "groups", group, sentence, effect)
 

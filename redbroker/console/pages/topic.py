@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
+from redbroker.admin.effects import effects
 from redbroker.admin.reports.topics import records_in_ranges
 from redbroker.admin.topics import alter_configs, readable_configs
 from redbroker.base.errors import KafkaError
@@ -79,16 +80,28 @@ def meaning(name: str, value: str | None) -> str:
 
 async def configs(request: Request) -> Response:
     """`/topics/NAME/configs?edit=CONFIG`: all configs, and a form for one of them."""
-    return await listed(request, edited=request.query_params.get("edit", ""))
+    topic, edited = await topic_of(request, Right.DESCRIBE_CONFIGS_TOPIC), request.query_params.get("edit", "")
+    deletes = edited in ("retention.ms", "retention.bytes", "cleanup.policy")
+    said = await effects(cluster_of(request), "configure", topic.name) if deletes else []
+    return await listed(request, edited=edited, warnings=said)
 
 
 async def change_config(request: Request) -> Response:
-    """`POST /topics/NAME/configs`: set a config, or use its default again."""
+    """`POST /topics/NAME/configs`: set a config, or use its default again.
+
+    If that harms jobs or streams, the form returns with the warnings, unless it has `seen` them, or lacks this field.
+    """
     topic, form = await topic_of(request, Right.ALTER_CONFIGS_TOPIC, change=True), await form_of(request)
     name, value = form.get("config", ""), form.get("value", "")
     unset = "default" in form
+    cluster, put, wanted = cluster_of(request), {} if unset else {name: value}, "default" if unset else f"={value}"
     try:
-        await alter_configs(cluster_of(request), topic.name, {} if unset else {name: value}, [name] * unset)
+        after = await alter_configs(cluster, topic.name, put, [name] * unset, dry_run=True)
+        if form.get("seen", wanted) != wanted and (
+            said := await effects(cluster, "configure", topic.name, after=after)
+        ):
+            return await listed(request, edited=name, value=value, warnings=said, seen=wanted)
+        await alter_configs(cluster, topic.name, put, [name] * unset)
     except KafkaError as error:
         if name not in TOPIC_CONFIGS:  # the page has no form for it that could show the error
             raise
@@ -97,7 +110,7 @@ async def change_config(request: Request) -> Response:
 
 
 async def listed(
-    request: Request, *, edited: str, value: str | None = None, error: Exception | None = None
+    request: Request, *, edited: str, value: str | None = None, error: Exception | None = None, **more: Any
 ) -> Response:
     """Return the configs. Those that are set on the topic come first, and those without an effect last."""
     topic, visitor = await topic_of(request, Right.DESCRIBE_CONFIGS_TOPIC), visitor_of(request)
@@ -107,7 +120,7 @@ async def listed(
     )
     return page(
         request, "topics/configs.html", status_of(error), topic=topic, edited=edited, value=value,
-        error=sentence_of(error), meaning=meaning,
+        error=sentence_of(error), meaning=meaning, **more,
         useful=[each for each in described if "No effect" not in each.documentation],
         useless=[each for each in described if "No effect" in each.documentation],
         own=topic.configs, may_change=visitor.changes(Right.ALTER_CONFIGS_TOPIC, topic.name),

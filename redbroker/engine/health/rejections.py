@@ -15,6 +15,11 @@ class Rejection(NamedTuple):
     fix: str
 
 
+SHORTER = (
+    "lower retention.ms or use redbroker topic trim, but not for topics of queues, retries or streams, which would lose"
+    " unfinished work"
+)
+"""How to free memory."""
 REJECTIONS = {
     "snapshot": Rejection(
         "its last snapshot has failed",
@@ -26,7 +31,7 @@ REJECTIONS = {
     ),
     "memory": Rejection(
         "its memory is full (`redbroker memory` shows with what)",
-        "raise maxmemory, lower retention.ms or retention.bytes, or use redbroker topic trim",
+        f"raise maxmemory, or {SHORTER}",
     ),
     "replicas": Rejection(
         "fewer replicas than min-replicas-to-write are connected and reply in time",

@@ -438,7 +438,8 @@ def log_lost(partition: Partition) -> KafkaError:
         partition,
         ErrorCode.CORRUPT_MESSAGE,
         f"{name}: Redis has lost the log of this partition (evicted or deleted); fix: restore a backup, or continue"
-        f" without the lost records: redbroker topic trim {name.topic} -p {name.partition} --before end",
+        " without the lost records (in a queue, the word end also removes delayed jobs, so pass its offset):"
+        f" redbroker topic trim {name.topic} -p {name.partition} --before end",
     )
 
 

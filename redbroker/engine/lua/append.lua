@@ -123,7 +123,8 @@ for i = REST, #ARGV do
           .. 'restores it from the bucket')
       end
       return reject('KAFKA_STORAGE_ERROR', 'Redis has lost the log of this partition (evicted or deleted); fix: '
-        .. 'restore a backup, or continue without the lost records: redbroker topic trim TOPIC --before end')
+        .. 'restore a backup, or continue without the lost records (in a queue, the word end also removes delayed '
+        .. 'jobs, so pass its offset): redbroker topic trim TOPIC --before end')
     end
     if producer then
       if not known then expire_producers(producers, tonumber(now), expiration_s, producers_max) end

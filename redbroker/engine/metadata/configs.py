@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 BROKER_CONFIGS_MAX = 1_000
 NONE: Mapping[str, str] = {}
-KEEP, PAUSED = "queue.keep.ms", "queue.paused"
+KEEP, PAUSED, DLQ = "queue.keep.ms", "queue.paused", "queue.dlq"
 OF_QUEUES = {
     "share.auto.offset.reset": "earliest", "share.partition.max.record.locks": "10000",
     "errors.deadletterqueue.copy.record.enable": "true",

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.health.pressure import memory_share
+from redbroker.engine.health.rejections import SHORTER
 from redbroker.engine.redis.checks import CONFIGS, Finding, check_replica, check_server, check_version
 from redbroker.engine.redis.discovery import ask, read_info, read_pairs, reason
 from redbroker.engine.redis.quorum_checks import QUORUM_CONFIGS, check_copies, check_copy, check_voters
@@ -212,7 +213,7 @@ def _memory(
             "risk" if full and not when else "note", server, f"{share:.0%} of maxmemory is used",
             f"{when}{'records are rejected' if full else 'producers are slowed down'} until memory is free"
             " (`redbroker memory` shows what fills it)",
-            "lower retention.ms or retention.bytes, delete with redbroker topic trim, or raise maxmemory",
+            f"raise maxmemory, or {SHORTER}",
         )  # fmt: skip
 
 

@@ -38,6 +38,8 @@ EXHAUSTED = b"!1"
 NEW_GROUP = -1
 AT_ONCE = 100
 """Partitions that are changed at the same time."""
+HELD_MAX = 200_000
+"""More ranges than a partition can have in flight."""
 TOGETHER_MAX = 500
 """Acknowledgements in one script, so that it does not block Redis for long."""
 

@@ -435,6 +435,8 @@ GROUP_CONFIGS: Mapping[str, Config] = {
         _group("errors.deadletterqueue.topic.name", STRING, "", dead_letter_topic,
                "Topic for dead letters: records that were rejected or delivered too often. Empty: there is none.",
                setting="group_share_dlq_topic"),
+        _group("queue.dlq", STRING, "", str,
+               "Only in RedBroker: the dead-letter topic of a job queue, if it is not NAME.dlq. Its app sets this."),
         _group("queue.keep.ms", LONG, -1, integer(LONG, -1),
                "Only in RedBroker: how long the job queue with this name keeps finished jobs. Its app sets this."),
         _group("queue.paused", BOOLEAN, "false", boolean,

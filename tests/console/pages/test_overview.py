@@ -64,11 +64,10 @@ def test_the_worst_problem_comes_first() -> None:
         ("warn", "Group billing has no consumers"),
     ]
     assert found[0].effect == (
-        "New messages are rejected, because 97% of its memory is used. Raise maxmemory, or lower retention.ms."
+        "New messages are rejected, because 97% of its memory is used. Raise maxmemory, or lower retention.ms or use"
+        " redbroker topic trim, but not for topics of queues, retries or streams, which would lose unfinished work."
     )
-    assert found[-1].effect == (
-        "12 messages of orders wait, the oldest for 1 m 30 s. Start its consumers, or delete the group."
-    )
+    assert found[-1].effect == ("12 messages of orders wait, the oldest for 1 m 30 s. Start its consumers.")
     [silent] = problems([], voters_health(None, expected=True), [], [])
     assert (silent.level, silent.sentence) == ("bad", "No voter replies, so no other master can be selected")
     assert problems(masters[:1], Health(0, "all is well"), [], late[1:]) == []

@@ -1,0 +1,55 @@
+"""`redbroker queue empty` and `redbroker queue delete`."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from redbroker.base.logs import printable
+from redbroker.cli.completion import queue_names
+from redbroker.cli.output import print_result
+from redbroker.cli.running import cluster_settings
+from redbroker.cli.shared import (
+    DryRunOption,
+    Format,
+    FormatOption,
+    StorageOption,
+    YesOption,
+    confirm,
+    warn,
+    with_cluster,
+)
+from redbroker.operations.wording import counted
+
+Name = Annotated[str, typer.Argument(metavar="QUEUE", autocompletion=queue_names)]
+
+
+def empty(
+    name: Name, storage: StorageOption = None, output: FormatOption = Format.TEXT, yes: YesOption = False,
+    dry_run: DryRunOption = False,
+) -> None:  # fmt: skip
+    """Remove the waiting, delayed and retrying jobs, also while workers run. Schedules and dead letters stay."""
+    from redbroker.admin.queue_removal import empty_queue, plan_emptying
+
+    settings = cluster_settings(storage)
+    warn(with_cluster(settings, lambda cluster: plan_emptying(cluster, name)).removesuffix("."))
+    if confirm(f"empty queue {name}", yes=yes, dry_run=dry_run):
+        removed = with_cluster(settings, lambda cluster: empty_queue(cluster, name))
+        print_result(output, f"removed {counted(removed, 'job')} of {name}", {"queue": name, "removed": removed})
+
+
+def delete(
+    name: Name, storage: StorageOption = None, output: FormatOption = Format.TEXT, yes: YesOption = False,
+    dry_run: DryRunOption = False,
+) -> None:  # fmt: skip
+    """Delete a queue with its jobs, dead letters, schedules, group and configs. Stop its processes first."""
+    from redbroker.admin.queue_removal import delete_queue, plan_deletion
+
+    settings = cluster_settings(storage)
+    plan = with_cluster(settings, lambda cluster: plan_deletion(cluster, name))
+    for sentence in plan.effects:
+        warn(printable(sentence).removesuffix("."))
+    if confirm(f"delete queue {name} with the topics {', '.join(plan.topics) or '(none)'}", yes=yes, dry_run=dry_run):
+        plan = with_cluster(settings, lambda cluster: delete_queue(cluster, name))
+        print_result(output, f"deleted {printable(name)}", {"deleted": name, "topics": plan.topics})

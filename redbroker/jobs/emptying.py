@@ -1,0 +1,35 @@
+"""Removes the jobs in the log that do not run, also while workers take others. Each job runs, or is counted here."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from redbroker.base.errors import raised
+from redbroker.base.types import portions
+from redbroker.engine.shares.delayed import new_id
+from redbroker.engine.shares.shares import AT_ONCE, HELD_MAX, Acknowledgement, ShareLimits
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.metadata.topic import Topic
+
+STEP = 2_000
+LIMITS = ShareLimits(attempts_max=2**31, in_flight_max=2**31, dead_letters=True)
+
+
+async def skip_waiting(engine: Engine, topic: Topic, number: int, queue: str) -> int:
+    """Finish the new jobs of a partition as a member would, and cancel those in a pause. Returns their number."""
+    share, member, removed = engine.shares.of(topic, number, queue), new_id(), 0
+    [log] = map(raised, await engine.log.bounds([(topic, number)]))
+    at, held = max(log.log_start_offset, (await share.describe()).next_offset), await share.held(0, HELD_MAX)
+    while at < log.high_watermark:
+        at = min(at + STEP, log.high_watermark)
+        got = await share.acquire(member, LIMITS, end=at, most=1, whole=True, begin=0, new_first=True)
+        if own := sorted(each[:2] for each in got.ranges if not each.dead):
+            await share.acknowledge(member, LIMITS, [Acknowledgement("accept", *each) for each in own])
+        removed += sum(last - first + 1 for first, last in own)
+    for some in portions([offset for first, last, *_ in held for offset in range(first, last + 1)], AT_ONCE):
+        outcomes = await asyncio.gather(*(share.change("cancel", offset, log.leader_epoch) for offset in some))
+        removed += outcomes.count("done")
+    return removed
