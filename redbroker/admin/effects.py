@@ -79,6 +79,8 @@ async def _of_topic(
 ) -> AsyncIterator[str]:
     of_group, before = change in ("seek", "delete group"), {number: (0, to) for number, to in cut.items()}
     for (kind, owner), work in (await work_in(cluster, topic, before or None)).items():
+        if of_group and (kind, owner) == ("source", name):
+            yield f"The stream application {name} ignores this: its offsets of {topic.name} are stored with its state."
         if of_group and (owner != name or kind not in ("jobs", "retries")):
             continue
         if owner is None:
