@@ -20,9 +20,11 @@ from redbroker.admin.queue_removal import delete_queue, empty_queue
 from redbroker.blocking import Admin
 from redbroker.engine.groups.offsets import Commit
 from redbroker.jobs.changes import QueueChanges
+from redbroker.security.acls import Operation, ResourceType
 from tests.support.command import command
-from tests.support.console import Site, running_console
-from tests.support.servers import Server
+from tests.support.console import Site, allow, as_alice, running_console
+from tests.support.notes import noted
+from tests.support.servers import Server, wait_until
 from tests.support.worker_process import WorkerProcess
 
 FIRST = ["done 0", "done 1", "retry", "done 3", "cancelled"]
@@ -174,6 +176,8 @@ def test_the_announced_numbers_come_true(site: Site, way: str, caplog: pytest.Lo
                 dry, done = command(*words, "--dry-run"), command(*words)
                 assert (dry.code, dry.err) == (done.code, done.err) == (0, done.err), name
                 said[name] = done.err
+    with redis.Redis.from_url(site.storage) as client:  # through the port, these were DeleteTopics and DeleteGroups
+        assert not [field for field in client.hkeys("rb:{meta}:group_configs") if field.endswith(b":deleted")]
     ran, scheduled = site.run(lambda connection: drain(connection, names))
     for name, text in said.items():
         jobs, lost = ran[name], OPEN - {*ran[name]}
@@ -269,3 +273,25 @@ async def test_emptying_beside_workers_runs_or_counts_each_job(valkey: Server) -
         assert removed + len({*ran}) == removed + len(ran) == 5_001 and removed > 1_000
         assert (await delayed.status()).state == "cancelled"
         assert (await queue.send(-2, delay="1h", unique="text")).is_new
+
+
+def test_emptying_and_deleting_have_audit_lines(site: Site, valkey: Server) -> None:
+    site.run(lambda connection: fill(connection, ["mails"]))
+    noted(valkey)
+    storage = ["--yes", "--format", "json", "--storage", site.storage]
+    assert command("queue", "empty", "mails", *storage).json == {"queue": "mails", "removed": len(OPEN)}
+    assert noted(valkey) == [f"remove delayed jobs mails {len(OUTSIDE)}", f"empty queue mails {len(OPEN)}"]
+    assert command("queue", "delete", "mails", *storage).json == {"deleted": "mails", "topics": ["mails.dlq", "mails"]}
+    assert noted(valkey) == ["delete topic mails.dlq", "delete topic mails", "delete group mails"]
+
+
+def test_a_hidden_queue_has_a_warning_without_numbers(valkey: Server) -> None:
+    async def prepare(connection: Connection) -> None:
+        await fill(connection, ["mails"])
+        await allow(connection, "mails", ResourceType.TOPIC, Operation.ALL)
+
+    with running_console(valkey.url, secret="s", acls=True) as site:
+        site.run(prepare)
+        wait_until(lambda: as_alice(site, "GET", "/topics/mails/change").status_code == 200)
+        page = as_alice(site, "GET", "/topics/mails/change?before=end").text
+    assert page.count("that you may not see can lose work in mails") == 2 and "unfinished job" not in page

@@ -77,6 +77,7 @@ topic add-partitions Copy-1 --to 5
 topic copy Orders Copy-2
 topic trim Orders --before end --yes
 topic delete Copy-1 Copy-2 --yes
+queue empty Mails --yes
 transaction list
 transaction describe Shop
 transaction abort Shop --yes

@@ -39,6 +39,7 @@ CHANGE_NOTHING = {
 }  # fmt: skip
 IN_OTHER_TESTS = {
     "acl add", "acl remove", "quota remove", "quota set", "user create", "user delete",  # tests/broker/test_audit.py
+    "queue delete", "queue empty",  # tests/admin/test_effects.py
     "cluster add-copy", "cluster add-voter", "cluster adopt", "cluster copies-min", "cluster elect", "cluster init",
     "cluster lead", "cluster remove-copy", "cluster remove-voter", "dlq resend", "mirror finish", "mirror return",
     "mirror run", "queue cancel", "queue redrive", "streams delete", "streams reset", "tier claim", "tier recover",
