@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import dataclasses
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
@@ -48,11 +48,12 @@ Changed = Literal["done", "running", "unknown"]
 
 
 class FoundJob(NamedTuple):
-    """A job in the log, or with the offset -1, one that waits for its time. `leader_epoch` is that of the read."""
+    """A job in the log, read in `leader_epoch`. With the offset -1, it waits for its time, in `batch`."""
 
     topic: Topic
     record: ConsumerRecord
     leader_epoch: int = -1
+    batch: bytes = b""
 
     @property
     def key(self) -> str:
@@ -74,27 +75,19 @@ class QueueChanges:
     # --- cancel --------------------------------------------------------------------------------------------------
 
     async def cancel(self, name: str) -> Changed:
-        """Cancel the job, or delete the schedule, that an operator has named."""
-        if await self.cancel_unique(name, self.topics):
-            return "done"
-        if (job := await self._find(name)) is None:
-            return "unknown"
+        """Cancel the jobs, and delete the schedule, that an operator has named. Each priority has its own texts."""
+        was_waiting = await self.cancel_unique(name, self.topics)
+        outcomes = [await self._cancel(job) for job in await self._find(name)]
+        return "done" if was_waiting else best_of(outcomes)
+
+    async def _cancel(self, job: FoundJob) -> Outcome:
         id, record = id_of(job.record), job.record
         if wants_result(record) and await self._engine.results.read(id) is not None:
-            place = Place(
-                job.topic, record.partition, id, -1 if unique_of(record) else record.offset, unique_of(record)
-            )
-            found, _ = await self._engine.delayed.find(place._replace(offset=record.offset), self._queue)
-            is_open = found in ("waiting", "unfinished")
-            if not (is_open and await self.cancel_by_id(id, result_ms(record), place)):
-                return "unknown"
-            if record.offset >= 0:
-                await self._change("cancel", job)
-            return "done"
+            place = Place(job.topic, record.partition, id, record.offset, unique_of(record))
+            return "done" if await self.cancel_by_id(id, result_ms(record), place) else "finished"
         if (job.key or record.offset < 0) and await self._take_out(job.topic, record.partition, job.key, id):
             return "done"
-        outcome = "finished" if record.offset < 0 else await self._change("cancel", job)
-        return "done" if outcome == "done" else "running" if outcome == "running" else "unknown"
+        return "finished" if record.offset < 0 else await self._change("cancel", job)
 
     async def cancel_unique(self, unique: str, topics: Iterable[Topic]) -> bool:
         """Cancel a job that does not run, or delete a schedule, with this text. Returns whether there was one."""
@@ -115,9 +108,10 @@ class QueueChanges:
             return False
         if place is None:
             return True
-        if place.offset < 0:
-            await self._take_out(place.topic, place.number, place.unique or own_key(id), id)
-        elif await self._skip(place.topic, place.number, place.offset, id):
+        topic, number, _, offset, unique = place
+        if (offset < 0 or unique) and await self._take_out(topic, number, unique or own_key(id), id):
+            return True
+        if offset >= 0 and await self._skip(topic, number, offset, id):
             await results.store(id, cancelled, max(keep_ms, TTL_MS), cancelled=True)
         return True
 
@@ -162,55 +156,49 @@ class QueueChanges:
                 batch = with_time(schedule.batch, await engine.delayed.now_ms(topic))
                 if await engine.delayed.fire(topic, name, schedule, schedule.next_ms, batch):
                     return "done"
-        if (job := await self._find(name)) is None:
-            return "unknown"
-        if job.record.offset >= 0:
-            outcome = await self._change("run", job)
-            return "done" if outcome == "done" else "running" if outcome == "running" else "unknown"
-        id, number, now_ms = id_of(job.record), job.record.partition, await engine.delayed.now_ms(job.topic)
-        batch = await engine.delayed.waiting_batch(Place(job.topic, number, id)) or b""
-        if not (
-            batch
-            and await engine.delayed.advance(job.topic, number, DelayedRecord(0, id, job.key, with_time(batch, now_ms)))
-        ):
-            return "unknown"
+        return best_of([await self._run_now(job) for job in await self._find(name)])
+
+    async def _run_now(self, job: FoundJob) -> Outcome:
+        engine, id, record = self._engine, id_of(job.record), job.record
+        if record.offset >= 0:
+            return await self._change("run", job)
+        batch = with_time(job.batch, min(record.timestamp_ms, await engine.delayed.now_ms(job.topic)))
+        await engine.delayed.advance(job.topic, record.partition, DelayedRecord(0, id, job.key, batch))
         if (stored := await engine.results.read(id)) is not None and stored.sent:
             await engine.results.note(id, sent=dataclasses.replace(Origin.of(stored), due_ms=0).pack())
         return "done"
 
     # --- find ----------------------------------------------------------------------------------------------------
 
-    async def _find(self, name: str) -> FoundJob | None:
-        """The job with this name, if it is in one of the topics or waits beside them."""
-        topics = {topic.name: topic for topic in self.topics}
-        for topic in topics.values():
-            if (holder := await self._engine.delayed.holder(topic, UNIQUE_PARTITION, name)) is not None:
-                return await self._read_or_delayed(topic, UNIQUE_PARTITION, *holder)
+    async def _find(self, name: str) -> list[FoundJob]:
+        """The unfinished jobs with this name."""
+        return [job for place in await self._places(name) if (job := await self._unfinished(place))]
+
+    async def _places(self, name: str) -> list[Place]:
+        """Where they can be."""
+        engine, topics = self._engine, {topic.name: topic for topic in self.topics}
+        holders = [(topic, await engine.delayed.holder(topic, UNIQUE_PARTITION, name)) for topic in topics.values()]
+        places = [Place(topic, UNIQUE_PARTITION, id, unique=name) for topic, id in holders if id]
         if (named := RECORD.fullmatch(name)) and named[1] in topics and int(named[2]) < topics[named[1]].partitions:
-            return await self._read(topics[named[1]], int(named[2]), int(named[3]))
+            places.append(Place(topics[named[1]], int(named[2]), "", int(named[3])))
         if not OWN_ID.fullmatch(name):
-            return None
-        stored = await self._engine.results.read(name)
+            return places
+        stored = await engine.results.read(name)
         origin = Origin() if stored is None else Origin.of(stored)
         if (known := topics.get(origin.topic)) is not None and str(known.id) == origin.topic_id:
-            place = Place(known, origin.partition, name, origin.offset, origin.unique)
-            _, offset = await self._engine.delayed.find(place, self._queue)
-            return await self._read_or_delayed(known, origin.partition, name, offset)
-        for topic in topics.values():
-            for number in range(topic.partitions):
-                if job := await self._read_or_delayed(topic, number, name, -1):
-                    return job
-        return None
+            return [*places, Place(known, origin.partition, name, origin.offset, origin.unique)]
+        return places + [Place(topic, number, name) for topic in topics.values() for number in range(topic.partitions)]
 
-    async def _read_or_delayed(self, topic: Topic, number: int, id: str, offset: int) -> FoundJob | None:
-        if offset >= 0:
-            job = await self._read(topic, number, offset)
-            return job if job is not None and id_of(job.record) == id else None
-        if (batch := await self._engine.delayed.waiting_batch(Place(topic, number, id))) is None:
-            return None
-        _, time_ms, key, value, headers = next(iter_records(batch))
-        headers = [*(each for each in headers if each[0] != ID), (ID, id.encode())]
-        return FoundJob(topic, ConsumerRecord(topic.name, number, -1, time_ms, key, value, headers))
+    async def _unfinished(self, place: Place) -> FoundJob | None:
+        """It looks among the delayed jobs first: from there, a job moves to the log."""
+        topic, number, id, offset, _ = place
+        if offset < 0 and (batch := await self._engine.delayed.waiting_batch(place)):
+            _, time_ms, key, value, headers = next(iter_records(batch))
+            headers = [*(each for each in headers if each[0] != ID), (ID, id.encode())]
+            return FoundJob(topic, ConsumerRecord(topic.name, number, -1, time_ms, key, value, headers), batch=batch)
+        found, offset = await self._engine.delayed.find(place, self._queue)
+        job = await self._read(topic, number, offset) if found == "unfinished" else None
+        return job if job is not None and id in ("", id_of(job.record)) else None
 
     async def _read(self, topic: Topic, number: int, offset: int) -> FoundJob | None:
         """The job at an offset. None if there is none."""
@@ -233,6 +221,11 @@ class QueueChanges:
     async def _change(self, action: Literal["cancel", "run"], job: FoundJob) -> Outcome:
         share = self._engine.shares.of(job.topic, job.record.partition, self._queue)
         return await repeated(partial(share.change, action, job.record.offset, job.leader_epoch), self._timeout_s)
+
+
+def best_of(outcomes: Collection[Outcome]) -> Changed:
+    """What a change of some jobs has done."""
+    return "done" if "done" in outcomes else "running" if "running" in outcomes else "unknown"
 
 
 def with_time(batch: bytes, time_ms: int) -> bytes:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 
 import orjson
 
+from redbroker.engine.shares.delayed import Place
 from redbroker.engine.shares.results import TTL_MS, StoredJob
 
 REASONS = {
@@ -37,6 +38,11 @@ class Origin:
     partition: int = 0
     offset: int = -1
     unique: str = ""
+
+    def at(self, place: Place) -> Origin:
+        """The same job at a place."""
+        topic, number, _, offset, unique = place
+        return replace(self, topic=topic.name, topic_id=str(topic.id), partition=number, offset=offset, unique=unique)
 
     def pack(self) -> bytes:
         """The stored value."""

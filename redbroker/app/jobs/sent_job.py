@@ -161,8 +161,8 @@ class SentJob(Generic[R]):
 
     async def _instead(self) -> bytes | None:
         """The error to return if no result can come any more."""
-        if (found := await self._read()) is not None and found[0].value is not None:
-            return found[0].value
+        if (found := await self._read()) is not None:
+            return found[0].value or await self._gone(found[0])
         return None if self._awaited is None else await self._awaited.instead()
 
     async def _gone(self, job: StoredJob) -> bytes | None:
@@ -176,7 +176,8 @@ class SentJob(Generic[R]):
         job, origin, _ = found
         if (instead := await self._gone(job)) is not None:
             job = await self._running_app().engine.results.read(self.id) or job  # it may have ended meanwhile
-            job = job._replace(value=job.value or instead)
+            is_cancelled = job.value is None and instead == no_result(self.id, job.queue, "cancelled")
+            job = job._replace(value=job.value or instead, cancel=job.cancel or is_cancelled)
         status = partial(JobStatus, self.id, self._queue, self._function, attempt=job.attempt)
         status = partial(status, progress=JSON.decode(job.progress))
         if job.value is not None:
@@ -187,7 +188,7 @@ class SentJob(Generic[R]):
                 return status(ended, error=None if ended == "cancelled" else str(error))
         if job.is_running:
             return status("running", error=job.error)
-        if job.attempt > 1 or job.error or (job.attempt and not job.was_returned):
+        if job.attempt > 1 or job.error or (job.attempt and job.until != b"0"):
             return status("retrying", error=job.error)
         return status("delayed" if origin.due_ms > job.now_ms else "waiting")
 

@@ -6,10 +6,11 @@ Redis finds the other job with this text, also after partitions were added.
 
 from __future__ import annotations
 
-import dataclasses
+import asyncio
 import logging
+import random
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
@@ -19,7 +20,7 @@ from redbroker.engine.shares.delayed import Place, Schedule, new_id
 from redbroker.jobs.changes import STORE_S, QueueChanges
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import UNIQUE_PARTITION
-from redbroker.jobs.repeated import repeated
+from redbroker.jobs.repeated import PAUSE_S, repeated
 from redbroker.jobs.timetable import next_ms, text_of, times_of
 from redbroker.wire.records import Record, build_batch
 
@@ -63,6 +64,10 @@ class WaitingJobs:
             )  # fmt: skip
             stored = await store()
             if stored != id and (other := await self._app.engine.results.read(stored)) and other.has_ended:
+                if other.cancel:  # the process that cancels it needs its text to find it
+                    await self._changes.cancel_by_id(
+                        stored, Origin.of(other).keep_ms, Place(topic, number, stored, unique=unique)
+                    )
                 stored = await store(ended=stored)
             return Place(topic, number, stored, unique=unique)
 
@@ -77,10 +82,7 @@ class WaitingJobs:
 
     async def register(self, id: str, origin: Origin, place: Place | None) -> None:
         """Store what `app.job(id)` needs. The job is stored already, so an error is only logged."""
-        if place is not None:
-            topic, number, _, offset, unique = place
-            where: dict[str, Any] = {"partition": number, "offset": offset, "unique": unique}
-            origin = dataclasses.replace(origin, topic=topic.name, topic_id=str(topic.id), **where)
+        origin = origin if place is None else origin.at(place)
         delay_ms, queue = max(0, origin.due_ms - self._app.clock.now_ms()), self._options.name
         durable = origin.topic if self._app.config.acks == -1 else ""
         note = partial(self._app.engine.results.register, id, queue, origin.pack(), delay_ms, topic=durable)
@@ -96,9 +98,7 @@ class WaitingJobs:
         while the clock of Redis was wrong.
         """
         text, delayed = text_of(every, tz), self._app.engine.delayed
-        others = [
-            each for each in QueueChanges(self._app.engine, self._options.name).topics if each.name != record.topic
-        ]
+        others = [each for each in self._changes.topics if each.name != record.topic]
 
         async def store() -> bool:
             topic = await self._app.existing_topic(record.topic)
@@ -109,15 +109,21 @@ class WaitingJobs:
                 due_ms = min(max(same), next_ms(*times_of(text), due_ms))
             return await delayed.schedule(topic, unique, Schedule(text, due_ms, batch_of(record, 0)), seen)
 
-        while not await repeated(store, self._store_s):
-            pass  # another process has changed it meanwhile
-        for each in others:
-            await repeated(partial(delayed.unschedule, each, unique, id=new_id()), self._store_s)
+        async def remove(topic: Topic) -> bool:
+            return await repeated(partial(delayed.unschedule, topic, unique, id=new_id()), self._store_s)
+
+        while True:
+            if await repeated(store, self._store_s) and not any([await remove(each) for each in others]):
+                return
+            await asyncio.sleep(random.uniform(0, PAUSE_S))  # another process may store it, too, with its own priority
 
     async def cancel(self, unique: str) -> bool:
         """Cancel a job that does not run, or delete a schedule, with this text. Returns whether there was one."""
-        topics = map(self._topic, self._options.topics)
-        return await QueueChanges(self._app.engine, self._options.name, self._store_s).cancel_unique(unique, topics)
+        return await self._changes.cancel_unique(unique, map(self._topic, self._options.topics))
+
+    @property
+    def _changes(self) -> QueueChanges:
+        return QueueChanges(self._app.engine, self._options.name, self._store_s)
 
     def _topic(self, name: str) -> Topic:
         """The topic with this name, which the app has created."""

@@ -1,4 +1,4 @@
--- cancel_delayed: cancels the record with a unique key, unless a member of the group handles it or has finished it.
+-- cancel_delayed: cancels the record with a unique key, unless a member of the group handles it, or it has ended.
 --
 -- The key is free at once. If the record is in the log, it stays there, but no member handles it: see begin_unique.lua.
 --
@@ -7,7 +7,7 @@
 -- If `only` is not empty, a record with another id stays. Without a `unique_key`, this is the record, if it is not in
 -- the log. `offset` is -1 then.
 --
--- KEYS     shares held delayed delayed_batches unique
+-- KEYS     state shares held delayed delayed_batches unique
 -- ARGV     group unique_key id only
 -- RETURNS  cancelled record batch offset
 -- USES     clock share_ranges delayed write_for_wait
@@ -21,6 +21,8 @@ if unique_key == '' and redis.call('HEXISTS', delayed_batches, only) == 1 then r
 if not record or (only ~= '' and record ~= only) then return {0, '', '', -1} end
 
 local function is_too_late()
+  local local_start, first_offset = unpack(redis.call('HMGET', state, 'start', 'first'))
+  if tonumber(offset) < tonumber(first_offset or local_start or 0) then return true end
   local next_offset = share_of(shares, group)
   if not next_offset or tonumber(offset) >= next_offset then return false end
   local text = redis.call('ZREVRANGEBYSCORE', held, offset, '-inf', 'LIMIT', 0, 1)[1]
@@ -35,6 +37,7 @@ if offset == '-1' then
   redis.call('ZREM', delayed, record .. unique_key)
   redis.call('HDEL', delayed_batches, record)
   keep_ids(delayed, {record}, clock()) -- so that a repeated delay.lua does not store it again
+  if unique_key ~= '' then keep_ids(delayed, {'cancelled ' .. record}, clock()) end -- for find_record.lua
 else
   if is_too_late() then return {0, '', '', -1} end
   redis.call('HSET', unique, record, 'cancelled ' .. offset)

@@ -30,7 +30,7 @@ end
 
 if unique_key ~= '' then
   local other, offset = string.match(redis.call('HGET', unique, unique_key) or '', '^(%S+) (%-?%d+)')
-  if other and (other == id or other ~= ended and not is_free(tonumber(offset))) then
+  if other and other ~= ended and (other == id or not is_free(tonumber(offset))) then
     write_for_wait(unique)
     return other
   end

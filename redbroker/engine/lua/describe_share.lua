@@ -27,6 +27,10 @@ local log_start = tonumber(first_offset or local_start)
 next_offset = math.max(next_offset, log_start)
 
 local first = first_in_flight(held, log_start) or next_offset
+for _, text in ipairs(redis.call('ZRANGEBYSCORE', held, '-inf', log_start - 1, 'LIMIT', 0, 10 * RANGES_MAX)) do
+  local from, to = read_range(text) -- deleted ranges stay until they are due
+  in_flight = in_flight - (math.min(to + 1, log_start) - from)
+end
 
 local locked, place, unbegun, due_ms = {}, {}, 0, nil
 for _, text in ipairs(redis.call('ZRANGEBYSCORE', due, '-inf', now, 'LIMIT', 0, 2 * RANGES_MAX)) do
@@ -38,13 +42,14 @@ for _, text in ipairs(redis.call('ZRANGEBYSCORE', due, '-inf', now, 'LIMIT', 0, 
 end
 for _, text in ipairs(redis.call('ZRANGEBYSCORE', due, now + 1, '+inf', 'LIMIT', 0, 10 * RANGES_MAX)) do
   local from, to, attempts, _, owner = read_range(text)
-  if attempts == 0 then unbegun = unbegun + math.max(0, to - math.max(from, log_start) + 1) end
-  if owner ~= FREE then
+  local count = math.max(0, to - math.max(from, log_start) + 1)
+  if attempts == 0 then unbegun = unbegun + count end
+  if owner ~= FREE and count > 0 then
     if not place[owner] then
       place[owner] = #locked + 2
       locked[place[owner] - 1], locked[place[owner]] = owner, 0
     end
-    locked[place[owner]] = locked[place[owner]] + to - from + 1
+    locked[place[owner]] = locked[place[owner]] + count
   end
 end
 local cancels = has_cancelled(more) and redis.call('ZCOUNT', cancelled, next_offset, '+inf') or 0

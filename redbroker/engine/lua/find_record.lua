@@ -21,7 +21,7 @@ if topic ~= topic_id then return wrong_topic(topic) end
 if offset < 0 then
   if string.match(redis.call('HGET', unique, id) or '', '^cancelled') then return {'cancelled', -1} end
   local record, place = string.match(redis.call('HGET', unique, unique_key) or '', '^(%S+) (%-?%d+)')
-  if record ~= id then return {'unknown', -1} end
+  if record ~= id then return {redis.call('ZSCORE', delayed, 'cancelled ' .. id) and 'cancelled' or 'unknown', -1} end
   offset = tonumber(place)
   if offset < 0 then return {redis.call('ZSCORE', delayed, id .. unique_key) and 'waiting' or 'unknown', -1} end
 end

@@ -147,7 +147,7 @@ class Delayed:
         Repeat a failed call with the same `id`, a new one for each cancellation.
         """
         keys, held = self._keys(topic, number), ShareKeys(self._prefix, TopicPartition(topic.name, number), group).held
-        names = keys.shares, held, keys.delayed, keys.delayed_batches, keys.unique
+        names = keys.state, keys.shares, held, keys.delayed, keys.delayed_batches, keys.unique
         cancelled, record, *found = await self._write(topic, "cancel_delayed", names, (group, unique, id, only))
         return CancelledRecord(record.decode(), *found) if cancelled else None
 
@@ -167,11 +167,16 @@ class Delayed:
         )  # fmt: skip
         return found.decode(), offset
 
-    async def holder(self, topic: Topic, number: int, unique: str) -> tuple[str, int] | None:
-        """The id and the offset, or -1, of the record that had a unique key last."""
+    async def holder(self, topic: Topic, number: int, unique: str) -> str:
+        """The id of the record that had a unique key last, or an empty text."""
         key = self._keys(topic, number).unique
-        id, _, offset = (await self._storage.call(key, "HGET", key, unique) or b"").decode().partition(" ")
-        return (id, int(offset)) if len(id) == ID_CHARACTERS else None
+        id: str = (await self._storage.call(key, "HGET", key, unique) or b"").decode().partition(" ")[0]
+        return id if len(id) == ID_CHARACTERS else ""
+
+    async def forget(self, topic: Topic, number: int, id: str) -> None:
+        """Let `add` store a record with a unique key again that has ended."""
+        key = self._keys(topic, number).delayed
+        await self._storage.call(key, "ZREM", key, id)
 
     async def waiting_batch(self, place: Place) -> bytes | None:
         """The batch of a record that waits for its time."""

@@ -53,8 +53,13 @@ class StoredJob(NamedTuple):
     progress: bytes | None
     error: str | None
     cancel: bool
-    was_returned: bool
-    """Its process has ended the last attempt itself, without a result."""
+    until: bytes
+    """The end of the lock of the last attempt. 0: its process has ended it itself, without a result."""
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether it has an error as its result, and was not cancelled."""
+        return (self.value or b"").startswith(b"!") and not self.cancel
 
     @property
     def has_ended(self) -> bool:
@@ -104,6 +109,10 @@ class Results:
         """Cancel a job, or notify the process that runs it. Returns False if it is unknown, or has a result."""
         return bool(await self._write(job_id, topic, "cancel_job", if_cancelled))
 
+    async def reopen(self, job_id: str, failed: StoredJob, sent: bytes, *, topic: str) -> None:
+        """The dead letter of a job was sent again, after `failed` was read."""
+        await self._write(job_id, topic, "reopen_job", failed.until, sent, UNFINISHED_MS)
+
     async def read(self, job_id: str) -> StoredJob | None:
         """All that is stored of a job."""
         now_ms, *words = await self._storage.run(script("read_job"), (self._key(job_id),), ())
@@ -114,7 +123,7 @@ class Results:
         return StoredJob(
             now_ms, field(b"value"), field(b"queue", b"").decode(), field(b"sent"), int(field(b"attempt", 0)),
             int(field(b"until", 0)) > now_ms, field(b"progress"), error and error.decode(errors="replace"),
-            field(b"cancel") is not None, field(b"until") == b"0",
+            field(b"cancel") is not None, field(b"until", b""),
         )  # fmt: skip
 
     async def wait_for_cancel(self, job_id: str) -> None:

@@ -22,7 +22,6 @@ from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.client.errors import BrokenBatchError
 from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges
 from redbroker.engine.shares.dead_letters import MESSAGES
-from redbroker.jobs.records import UNIQUE
 from redbroker.operations.dead_letters.letters import Letter, Span, cause_kind, letters, resent_of, span_of
 from redbroker.operations.wording import counted
 
@@ -163,14 +162,7 @@ async def _send(sender: Sender, portion: list[Letter], resent: list[OffsetRanges
     failures: list[KafkaError] = []
     sent: list[tuple[int, int]] = []
 
-    async def deliver(letter: Letter) -> str:
-        if unique := dict(letter.headers).get(UNIQUE):
-            return await sender.send_unique(letter, unique)
-        record = letter.record
-        await sender.producer.send(letter.history.topic, record.value, key=record.key, headers=letter.headers)
-        return ""
-
-    deliveries = map(deliver, portion)
+    deliveries = map(sender.send, portion)
     for letter, result in zip(portion, await asyncio.gather(*deliveries, return_exceptions=True), strict=True):
         if isinstance(result, KafkaError):
             failures.append(result)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -16,8 +17,9 @@ from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.client.producer.producer import Producer
 from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges, save_resent, take_resending
-from redbroker.engine.shares.delayed import new_id
-from redbroker.jobs.records import ID, UNIQUE_PARTITION
+from redbroker.engine.shares.delayed import Place, new_id
+from redbroker.jobs.origin import Origin
+from redbroker.jobs.records import ID, OWN_ID, UNIQUE, UNIQUE_PARTITION, unique_of, wants_result
 from redbroker.jobs.repeated import repeated
 from redbroker.wire.records import build_batch
 
@@ -49,8 +51,8 @@ class Sender(Protocol):
     async def mark(self, letters: Sequence[tuple[int, int]], resent: Sequence[OffsetRanges]) -> None:
         """Store that the letters at (partition, offset) were sent. `resent` has all marks, also these."""
 
-    async def send_unique(self, letter: Letter, unique: bytes) -> str:
-        """Send a job with its unique text. Returns why it was not sent, or an empty text."""
+    async def send(self, letter: Letter) -> str:
+        """Send a letter, and a job with its unique text. Returns why it was not sent, or an empty text."""
 
 
 class RedisSender:
@@ -68,17 +70,32 @@ class RedisSender:
         for number in {partition for partition, _ in letters}:
             await save_resent(self._engine.storage, self._engine.log.partitions.get(self.topic, number), resent[number])
 
-    async def send_unique(self, letter: Letter, unique: bytes) -> str:
-        engine = self._engine
-        topic, record, id = await engine.topics.find(letter.history.topic), letter.record, new_id()
-        if topic is None:
+    async def send(self, letter: Letter) -> str:
+        """A job with `result=` that has failed waits again, with the same id."""
+        engine, timeout_s = self._engine, DELIVERY_TIMEOUT_MS / 1000
+        record = letter.record._replace(headers=letter.headers)
+        if (topic := await engine.topics.find(letter.history.topic)) is None:
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {letter.history.topic}")
-        headers = [(name, id.encode() if name == ID else value) for name, value in letter.headers]
-        batch = build_batch([record._replace(offset=0, timestamp=int(time.time() * 1000), headers=headers)])
-        add = partial(
-            engine.delayed.add, topic, UNIQUE_PARTITION, letter.history.group, batch, 0, id=id, unique=unique.decode()
-        )
-        return "" if await repeated(add, DELIVERY_TIMEOUT_MS / 1000) == id else TAKEN
+        old = (dict(record.headers).get(ID) or b"").decode(errors="replace")
+        job = await engine.results.read(old) if wants_result(record) and OWN_ID.fullmatch(old) else None
+        failed = job if job and job.queue == letter.history.group and job.has_failed else None
+        id = old if failed else new_id()
+        if unique := unique_of(record):
+            headers = [(name, id.encode() if name == ID else value) for name, value in record.headers]
+            batch = build_batch([record._replace(offset=0, timestamp=int(time.time() * 1000), headers=headers)])
+            place = Place(topic, UNIQUE_PARTITION, id, unique=unique)
+            if failed:
+                await engine.delayed.forget(topic, place.number, id)
+            add = partial(engine.delayed.add, topic, place.number, letter.history.group, batch, 0, id=id, unique=unique)
+            if await repeated(partial(add, ended=id if failed else ""), timeout_s) != id:
+                return TAKEN
+        else:
+            sent = await self.producer.send(topic.name, record.value, key=record.key, headers=record.headers)
+            place = Place(topic, sent.partition, id, sent.offset)
+        if failed:
+            origin = dataclasses.replace(Origin.of(failed).at(place), due_ms=0).pack()
+            await repeated(partial(engine.results.reopen, id, failed, origin, topic=topic.name), timeout_s)
+        return ""
 
 
 class PortSender:
@@ -99,9 +116,13 @@ class PortSender:
                 f" It may send {len(places)} of them twice."
             )
 
-    async def send_unique(self, letter: object, unique: bytes) -> str:
+    async def send(self, letter: Letter) -> str:
         """Kafka's requests cannot send a job with a unique text."""
-        return "a job with a unique text can only be sent over Redis"
+        if dict(letter.headers).get(UNIQUE):
+            return "a job with a unique text can only be sent over Redis"
+        record = letter.record
+        await self.producer.send(letter.history.topic, record.value, key=record.key, headers=letter.headers)
+        return ""
 
     async def _ask(self, **fields: Any) -> int:
         async def ask() -> Any:

@@ -58,8 +58,12 @@ async def test_a_cancelled_job(jobs: Queue[str]) -> None:
             assert time.monotonic() - began_s < 0.9, "without a look at the job"
             with pytest.raises(JobError, match="was cancelled"):
                 await sent.result()
-    # Version 0.1 of a process stores nothing for the sender.
-    old = lambda: engine.delayed.cancel(topic, 0, "jobs", "one", id=new_id())  # noqa: E731
+
+    async def old() -> None:
+        """Version 0.1 of a process stores nothing for the sender."""
+        gone = await engine.delayed.cancel(topic, 0, "jobs", "one", id=new_id())
+        await engine.delayed.forget(topic, 0, f"cancelled {gone.id}")
+
     assert "it was cancelled, deleted" in await reason(await jobs.send("a", unique="one", delay=9, result=True), old)
     sent = await jobs.send("a", unique="one", result=True)
     await engine.log.append_due(topic, 0)

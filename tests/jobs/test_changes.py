@@ -1,0 +1,162 @@
+"""Changes of jobs: what the model has found, and what happens between two calls to Redis, which it cannot see."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from redbroker import RedBroker, Retry, SentJob
+from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.queues import queue_snapshot
+from redbroker.engine.shares.results import Results
+from redbroker.jobs.changes import QueueChanges
+from redbroker.jobs.listing import list_jobs
+from redbroker.operations.dead_letters.resending import Selection, resend
+from redbroker.operations.dead_letters.senders import RedisSender
+from tests.support.servers import Server
+
+pytestmark = pytest.mark.virtual_time
+
+
+class Mails:
+    """A queue that runs one job at a time. A job fails, or takes as many seconds as it says."""
+
+    def __init__(self, url: str) -> None:
+        self.app, self.ran = RedBroker(url), list[str]()
+        self.queue = self.app.queue("mails", value=str, priorities=True, retry=Retry(attempts=2, backoff_s=10))
+        self.send = self.queue.send
+
+        @self.queue.worker(concurrency=1, drain_s=0)
+        async def work(value: str) -> str:
+            self.ran.append(value)
+            await asyncio.sleep(int(value))
+            return value
+
+    @property
+    def changes(self) -> QueueChanges:
+        return QueueChanges(self.app.connection.engine, "mails")
+
+    async def snapshot(self) -> dict[str, Any]:
+        return await queue_snapshot(OverRedis(self.app.connection.engine), "mails")
+
+    async def redrive(self) -> None:
+        letters = self.app.connection.engine.topics.all()["mails.dlq"]
+        assert (await resend(RedisSender(self.app.connection, letters), Selection())).sent == {"mails": 1}
+
+    async def state(self, sent: SentJob, after_s: float = 0) -> tuple[str, int]:
+        await asyncio.sleep(after_s)
+        status = await self.app.job(sent.id).status()
+        assert status is not None
+        return status.state, status.attempt
+
+
+@pytest.fixture
+async def mails(valkey: Server) -> AsyncIterator[Mails]:
+    async with (found := Mails(valkey.url)).app:
+        yield found
+
+
+async def stop(*_: object, **__: object) -> None:
+    raise InterruptedError
+
+
+@pytest.mark.parametrize("unique", [None, "a"])
+async def test_a_dead_letter_that_is_sent_again_is_the_same_job(mails: Mails, unique: str | None) -> None:
+    sent = await mails.send("fails", unique=unique, result=True)
+    assert await mails.state(sent, 11) == ("failed", 2)
+    await mails.send("3")
+    await mails.redrive()
+    assert await mails.state(sent, 1) == ("waiting", 0)
+    assert await mails.state(sent, 3) == ("retrying", 1)
+    assert await mails.app.job(sent.id).cancel()
+    assert (await mails.snapshot())["retrying"] == 0
+
+
+async def test_a_job_that_fails_before_its_redrive_ends_keeps_its_error(
+    mails: Mails, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent, reopen = await mails.send("fails", result=True), Results.reopen
+    await asyncio.sleep(11)
+
+    async def late(*args: Any, **more: Any) -> None:
+        await asyncio.sleep(11)
+        await reopen(*args, **more)
+
+    monkeypatch.setattr(Results, "reopen", late)
+    await mails.redrive()
+    assert (await sent.status()).error.startswith("ValueError")
+
+
+async def test_a_text_is_found_although_another_priority_had_it_before(mails: Mails) -> None:
+    await mails.send("0", unique="a", priority="high")
+    sent = await mails.send("99", unique="a", delay="1h", result=True)
+    await asyncio.sleep(1)
+    assert await mails.changes.run_now("a") == "done"
+    assert await mails.state(sent, 1) == ("running", 1)
+    assert await mails.changes.cancel("a") == "done"
+    assert await mails.state(sent, 1) == ("cancelled", 1)
+
+
+async def test_a_job_that_is_due_keeps_its_age_if_it_should_run_now(mails: Mails) -> None:
+    await mails.send("99")
+    await asyncio.sleep(1)
+    await mails.send("0", unique="a")
+    await asyncio.sleep(5)
+    before = await list_jobs(mails.app.connection.engine, "mails", "waiting")
+    assert await mails.changes.run_now("a") == "done"
+    assert await list_jobs(mails.app.connection.engine, "mails", "waiting") == before
+
+
+async def test_a_job_that_is_deleted_while_it_runs_is_not_counted_but_has_its_result(mails: Mails) -> None:
+    sent, engine = await mails.send("3", result=True), mails.app.connection.engine
+    await asyncio.sleep(1)
+    await engine.log.trim([(engine.topics.all()["mails"], 0, 1)])
+    assert await sent.result(10) == "3"
+    await asyncio.sleep(1)
+    await mails.send("fails")
+    await mails.send("0")
+    await asyncio.sleep(1)
+    seen = await mails.snapshot()
+    assert (seen["running"], seen["retrying"], seen["members"][0]["running"]) == (0, 1, 0)
+
+
+async def test_a_job_that_was_deleted_cannot_be_cancelled(mails: Mails) -> None:
+    sent, engine = await mails.send("fails", unique="a", result=True), mails.app.connection.engine
+    await asyncio.sleep(1)
+    await engine.log.trim([(engine.topics.all()["mails"], 0, 1)])
+    assert not await mails.queue.cancel("a")
+    assert await mails.state(sent) == ("failed", 1)
+
+
+@pytest.mark.parametrize("delay", [None, "5s"])
+async def test_a_job_is_cancelled_before_that_is_in_its_result(
+    mails: Mails, delay: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await mails.send("1")
+    sent = await mails.send("fails", unique="a", delay=delay, result=True)
+    await asyncio.sleep(2)
+    monkeypatch.setattr(Results, "store", stop)
+    with pytest.raises(InterruptedError):
+        await mails.queue.cancel("a")
+    assert (await mails.state(sent))[0] == "cancelled"
+
+
+async def test_a_new_job_gets_the_text_of_one_that_is_half_cancelled(
+    mails: Mails, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = await mails.send("1", unique="a", delay="5s", result=True)
+    with monkeypatch.context() as patch, pytest.raises(InterruptedError):
+        patch.setattr(QueueChanges, "_take_out", stop)
+        await old.cancel()
+    new = await mails.send("2", unique="a", delay="1h", result=True)
+    assert new.is_new and (await mails.snapshot())["delayed"] == 1
+    assert await mails.state(new, 6) == ("delayed", 0)
+    assert (await mails.send("3", unique="a")).id == new.id
+
+
+async def test_two_processes_store_a_schedule_with_different_priorities_at_once(mails: Mails) -> None:
+    await asyncio.gather(*(mails.send("0", every="1h", unique="a", priority=each) for each in ("high", "low")))
+    assert len((await mails.snapshot())["schedules"]) == 1
