@@ -1,4 +1,5 @@
-"""Clients of job functions: a sender with delays, `unique`, results and cancellations, and processes that run the jobs.
+"""Clients of job functions: a sender with delays, `unique`, results and cancellations, processes that run the jobs,
+and an operator.
 
 `job_checker.py` compares what they write down.
 """
@@ -6,11 +7,20 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 import random
+from collections.abc import Iterator
 from typing import Any
 
-from redbroker import Job, JobError, RedBroker, Retry
+import orjson
+
+from redbroker import Connection, Job, JobError, RedBroker, Retry
+from redbroker.admin import queues
+from redbroker.admin.over_redis import OverRedis
 from redbroker.base.errors import KafkaError
+from redbroker.jobs.listing import STATES, list_jobs
+from tests.simulation.job_checker import PARKED_S
 from tests.support.apps import instance_of
 from tests.system.faults.history import History
 from tests.system.faults.place import ATTEMPTS, LOCK_S, Place
@@ -20,6 +30,7 @@ FUNCTIONS = "functions"
 TICK_S = 2
 KEYS = 3
 RESULT_S = 30.0
+OPERATE_S = 1.0
 
 
 def declared(storage: str, history: History) -> tuple[RedBroker, Any]:
@@ -56,37 +67,86 @@ async def function_sends(place: Place) -> None:
     """Send jobs, cancel some of them, and wait for their results."""
     app, shout = declared(place.storage, place.history)
     async with app.sending(), asyncio.TaskGroup() as sending:
-        for number in range(1 << 30):
-            if place.stop.is_set():
-                break
-            sending.create_task(one_job(place.history, shout, f"{place.name}:{number}"))
+        values = (f"{place.name}:{number}" for number in itertools.count())
+        while not place.stop.is_set():
+            key = f"key-{random.randrange(KEYS)}" if random.random() < 0.4 else None
+            sending.create_task(some_jobs(place, shout, values, key))
             await asyncio.sleep(1 / place.rate)
 
 
-async def one_job(history: History, function: Any, value: str) -> None:
-    """One job, and its lines in the history."""
-    delay_s = random.choice([0, 0, 1, 4, 12])
-    key = f"key-{random.randrange(KEYS)}" if random.random() < 0.4 else None
+async def some_jobs(place: Place, function: Any, values: Iterator[str], key: str | None) -> None:
+    """A job. As soon as it has ended, another one may get its key."""
+    while await one_job(place.history, function, next(values), key) and key and not place.stop.is_set():
+        if random.random() < 0.5:
+            break
+
+
+async def one_job(history: History, function: Any, value: str, key: str | None) -> bool:
+    """One job, and its lines in the history. Returns whether it has ended."""
+    delay_s = PARKED_S if key is None and random.random() < 0.05 else random.choice([0, 0, 1, 4, 12])
     history.add("job", "invoke", value=value, delay_s=delay_s, key=key)
     try:
         sent = await function.options(delay=delay_s or None, unique=key).send(value)
         history.add("job", "ok" if sent.is_new else "fail", value=value, id=sent.id)
-        if sent.is_new and random.random() < 0.3:
+        if not sent.is_new or delay_s == PARKED_S:
+            return False
+        if random.random() < 0.3:
             await asyncio.sleep(random.uniform(0, 3))
             history.add("cancel", "invoke", value=value)
             history.add("cancel", "ok" if await sent.cancel() else "fail", value=value)
-        if sent.is_new:
-            history.add("result", "ok", value=value, result=await sent.result(RESULT_S))
+            if (status := await sent.status()) and status.has_ended:
+                history.add("has-ended", "ok", value=value)
+                return True
+        history.add("result", "ok", value=value, result=await sent.result(RESULT_S))
     except JobError as error:
         history.add("result", "fail", value=value, error=str(error))
     except (KafkaError, TimeoutError) as error:
         history.add("error", "info", value=value, error=str(error))
+        return False
+    return True
+
+
+async def function_operates(place: Place) -> None:
+    """Cancel and start jobs by their names in the lists, and pause the queue for a moment."""
+    async with Connection(place.storage, replicas=1) as connection:
+        cluster, may_be_paused = OverRedis(connection.engine), True  # by a process that was killed
+        while may_be_paused or not place.stop.is_set():
+            await asyncio.sleep(random.uniform(0, 2 * OPERATE_S))
+            with contextlib.suppress(KafkaError):
+                if may_be_paused:
+                    await cluster.change_queue(FUNCTIONS, "resume")
+                    may_be_paused = False
+                elif may_be_paused := random.random() < 0.1:
+                    await cluster.change_queue(FUNCTIONS, "pause")
+                    place.history.add("pause", "ok")
+                await change_a_job(cluster, place.history)
+
+
+async def change_a_job(cluster: OverRedis, history: History) -> None:
+    """Cancel or start one job of a list."""
+    if jobs := await listed(cluster, random.choice(STATES)):
+        (value, row), is_cancel = random.choice(jobs), random.random() < 0.5
+        action, name = "cancel" if is_cancel else "hurry", row[random.choice(["name", "id"])]
+        history.add(action, "invoke", value=value, name=name)
+        outcome = await cluster.change_queue(FUNCTIONS, "cancel" if is_cancel else "run", name)
+        history.add(action, "ok" if outcome == "done" else "fail", value=value)
+
+
+async def listed(cluster: OverRedis, state: str) -> list[tuple[str, dict[str, Any]]]:
+    """The value and the row of the jobs in a state, without those of the schedule."""
+    rows = (await list_jobs(cluster.engine, FUNCTIONS, state, limit=1_000))["jobs"]
+    return [(orjson.loads(row["arguments"])["value"], row) for row in rows if row["function"] == "shout"]
 
 
 async def describe_jobs(storage: str, history: History, ids: dict[str, str]) -> None:
-    """Write down the status of each job. `ids`: by value."""
+    """End the schedule, and write down the status of each job, the counts and the lists. `ids`: by value."""
     app, _ = declared(storage, history)
-    async with app.sending():
+    async with app.sending(), Connection(storage, replicas=1) as connection:
+        await queues.cancel_job(cluster := OverRedis(connection.engine), FUNCTIONS, "tick")
+        await asyncio.sleep(1)
         for value, id in ids.items():
             status = await app.job(id).status()
             history.add("status", "ok", value=value, state=status and status.state, result=status and status.result)
+        seen = await queues.queue_snapshot(cluster, FUNCTIONS)
+        lists = {state: [value for value, _ in await listed(cluster, state)] for state in STATES}
+        history.add("queue", "ok", counts={each: seen[each] for each in STATES}, lists=lists, dead=seen["dead_letters"])

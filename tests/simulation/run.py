@@ -61,7 +61,7 @@ LOADS = {
     "queues": Load(
         {JOBS: 2}, ("jobs-writes", "delayed-writes"), ("engine-members", "engine-members", "sdk-members"), 2
     ),
-    "functions": Load({FUNCTIONS: 2}, ("function-sends",), ("function-runs", "function-runs"), 3),
+    "functions": Load({FUNCTIONS: 2}, ("function-sends", "function-operates"), ("function-runs", "function-runs"), 3),
     "streams": Load({ORDERS: 4, COPIES: 4}, ("orders-writes", "events-writes"), ("streams", "streams"), 4),
 }
 

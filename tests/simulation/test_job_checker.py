@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.job_checker import JobChecker
+from tests.simulation.job_checker import PARKED_S, JobChecker
 from tests.system.faults.verdict import Verdict
 
 Ops = list[dict[str, Any]]
@@ -21,7 +21,7 @@ def sent(at: float, value: str = "a", answer: str = "ok", delay_s: float = 0, ke
 
 
 def ran(at: float, value: str = "a") -> Ops:
-    return [op(at, "run", "invoke", value, attempt=1), op(at, "run", "ok", value)]
+    return [op(at, "run", "invoke", value, attempt=1, by="ann"), op(at, "run", "ok", value)]
 
 
 def succeeded(at: float, value: str = "a") -> Ops:
@@ -37,6 +37,19 @@ def jump(seconds: float) -> Ops:
     return [op(2, "fault", "invoke", "", seconds=seconds), op(3, "healed", value="")]
 
 
+def fault(name: str, target: str, begin: float, end: float) -> Ops:
+    return [op(begin, "fault", "invoke", "", name=name, target=target), op(end, "healed", value="")]
+
+
+def queue(waiting: str = "", delayed: str = "", count: int | None = None, dead: int = 0) -> Ops:
+    lists = {"waiting": list(waiting), "delayed": list(delayed)}
+    counts = {"waiting": len(waiting), "delayed": len(delayed) if count is None else count}
+    return [op(301, "queue", value="", lists=lists, counts=counts, dead=dead)]
+
+
+PARKED, HURRIED = sent(1, delay_s=PARKED_S), [op(3, "hurry", "invoke"), op(3, "hurry")]
+FAILED = [*sent(1), op(2, "run", "invoke", attempt=5), *ended("failed")]
+REFUSED = [*sent(1, key="k"), *succeeded(2), *sent(3, "b", key="k")[:1], op(3.1, "job", "fail", "b", id="a")]
 CANCELLED = [op(2, "cancel", "invoke"), op(2, "cancel")]
 HISTORIES: list[tuple[str | None, Ops]] = [
     (None, sent(1, key="k") + sent(2, "b", "fail", key="k") + succeeded(3)),
@@ -60,6 +73,29 @@ HISTORIES: list[tuple[str | None, Ops]] = [
     (None, [op(1, "tick", time_ms=2), op(2, "clock", from_ms=3, to_ms=1), op(3, "tick", time_ms=2, id="other")]),
     ("doubled-tick", [op(1, "tick", time_ms=2), op(2, "clock", from_ms=9, to_ms=3), op(3, "tick", time_ms=2, id="b")]),
     ("doubled-tick", [op(1, "tick", time_ms=2), op(2, "clock", from_ms=1, to_ms=3), op(3, "tick", time_ms=2, id="b")]),
+    (None, PARKED + ended("delayed") + queue(delayed="a")),
+    (None, PARKED + HURRIED + succeeded(4) + queue()),
+    (None, FAILED + queue(dead=1)),
+    ("early-job", PARKED + HURRIED + succeeded(2)),
+    ("unfinished-job", sent(1, delay_s=12) + ended("delayed")),
+    ("unfinished-job", PARKED + HURRIED + ended("delayed")),
+    ("unfinished-job", PARKED + CANCELLED + ended("delayed")),
+    ("cancelled-job-ran", PARKED + CANCELLED + HURRIED + succeeded(4)),
+    (None, sent(1) + CANCELLED + succeeded(2.01)),
+    (None, sent(1) + fault("pause-member", "ann", 1.5, 5) + CANCELLED + succeeded(5)),
+    ("cancelled-job-ran", sent(1) + CANCELLED + succeeded(3)),
+    ("cancelled-job-ran", sent(1) + fault("pause-member", "ben", 1.5, 5) + CANCELLED + succeeded(5)),
+    ("cancelled-job-ran", sent(1) + fault("pause-member", "ann", 3, 5) + CANCELLED + succeeded(5)),
+    ("cancelled-job-ran", sent(1) + fault("pause-member", "ann", 1.5, 4) + CANCELLED + succeeded(5)),
+    ("refused-key", REFUSED),
+    ("refused-key", REFUSED + fault("failover", "redis", 2.5, 2.9)),
+    (None, REFUSED + fault("failover", "redis", 1.5, 2.9)),
+    ("wrong-list", PARKED + ended("delayed") + queue()),
+    ("wrong-list", PARKED + ended("delayed") + queue(delayed="aa")),
+    ("wrong-list", PARKED + CANCELLED + ended("cancelled") + queue(delayed="a")),
+    ("wrong-list", sent(1) + succeeded(2) + queue(waiting="a")),
+    ("wrong-count", PARKED + ended("delayed") + queue(delayed="a", count=2)),
+    ("wrong-count", FAILED + queue()),
     ("no-tick", [*sent(1), *succeeded(2), op(400, "settled", value="")]),
 ]
 

@@ -28,7 +28,11 @@ from tests.system.faults.place import ON_PURPOSE, Place
 
 URL = f"redis://{MASTER}:{PORT}"
 RESTART_S = 1.0
-OWN_KINDS = {"function-sends": job_clients.function_sends, "function-runs": job_clients.function_runs}
+OWN_KINDS = {
+    "function-sends": job_clients.function_sends,
+    "function-runs": job_clients.function_runs,
+    "function-operates": job_clients.function_operates,
+}
 
 
 def function_of(kind: str) -> Callable[[Place], Coroutine[Any, Any, None]]:
