@@ -9,7 +9,7 @@ The manual promises no order. So the product chooses which job begins, and the m
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 UNFINISHED = ("waiting", "running", "retrying", "delayed")
@@ -140,7 +140,14 @@ class Model:
                 job.state, job.due, job.attempts, job.began = "waiting", self.now, 0, 0
                 self.dead.remove(job)
 
-    def empty(self, priorities: Iterable[str]) -> None:
-        """Schedules and dead letters stay."""
-        for job in self.having(*UNFINISHED):
-            job.state = "removed" if job.priority in priorities else job.state
+    def empty(self, priorities: Collection[str], *, with_running: bool = True) -> int:
+        """Schedules and dead letters stay. Returns the number of removed jobs."""
+        found = [job for job in self.having(*UNFINISHED) if with_running or job.state != "running"]
+        found = [job for job in found if job.priority in priorities]
+        for job in found:
+            job.state = "removed"
+        return len(found)
+
+    def delete(self) -> None:
+        self.empty(("high", "normal", "low"))
+        self.dead, self.schedules, self.is_paused = [], {}, False

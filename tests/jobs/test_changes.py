@@ -131,6 +131,14 @@ async def test_a_job_that_was_deleted_cannot_be_cancelled(mails: Mails) -> None:
     assert await mails.state(sent) == ("failed", 1)
 
 
+async def test_a_job_whose_topic_was_deleted_cannot_be_cancelled(valkey: Server) -> None:
+    async with (mails := Mails(valkey.url)).app.sending():
+        sent = await mails.send("0", result=True)
+        await mails.app.connection.engine.topics.delete("mails")
+        assert not await sent.cancel()
+        assert await mails.state(sent) == ("failed", 0)
+
+
 @pytest.mark.parametrize("delay", [None, "5s"])
 async def test_a_job_is_cancelled_before_that_is_in_its_result(
     mails: Mails, delay: str | None, monkeypatch: pytest.MonkeyPatch

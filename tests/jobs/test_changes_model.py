@@ -17,6 +17,7 @@ import os
 import random
 import re
 import secrets
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -100,7 +101,7 @@ class Machine(RuleBasedStateMachine):
         self.listed: dict[Job, str] = {}  # the last name of each job in the lists
         self.begun: list[tuple[str, int, asyncio.Future[bool]]] = []
         self.gates: dict[Job, asyncio.Future[bool]] = {}
-        self.labels, self.is_right, self.compared = 0, False, Counter[Job]()
+        self.labels, self.compared = 0, Counter[Job]()
         self.connection = self.run(self.operator.enter_async_context(Connection(URL)))
         self.engine = self.connection.engine
         self.cluster, self.changes = OverRedis(self.engine), QueueChanges(self.engine, QUEUE)
@@ -131,6 +132,10 @@ class Machine(RuleBasedStateMachine):
         result = command(*words, "--format=json")
         assert result.code == 0, result
         return result.json
+
+    def lasting(self, pattern: str) -> list[bytes]:
+        """The keys that never expire."""
+        return [key for key in self.redis.command("KEYS", pattern) if self.redis.command("PTTL", key) == -1]
 
     def priority(self, wanted: str) -> str:
         return wanted if self.has_priorities else "normal"
@@ -174,10 +179,9 @@ class Machine(RuleBasedStateMachine):
     @rule(pick=picks)
     def cancel_by_id(self, pick: int) -> None:
         job = one_of([job for job in self.model.jobs if job.result], pick)
-        was_removed = job.state == "removed" and job not in self.model.running
-        self.model.cancel([job])
-        found = self.run(self.app.job(self.sent[job].id).cancel())
-        assert was_removed or found == (job.state == "cancelled")
+        sent = self.app.job(self.sent[job].id)
+        was_cancelled = self.run(sent.status()).state == "cancelled"
+        assert self.run(sent.cancel()) == (self.model.cancel([job]) or was_cancelled)
 
     # --- the process ---------------------------------------------------------------------------------------------
 
@@ -262,14 +266,28 @@ class Machine(RuleBasedStateMachine):
         command("queue", "redrive", QUEUE, "--yes")
 
     @when(lambda model: len(model.jobs) > 4)
-    @rule(priority=priorities, seeks=st.booleans())
-    def empty(self, priority: str, seeks: bool) -> None:
-        if seeks and not self.model.has_worker:
+    @rule(way=st.sampled_from(["empty", "seek", "trim", "delete"]), priority=priorities, then=sends)
+    def remove_jobs(self, way: str, priority: str, then: tuple[str, float, str | None, bool]) -> None:
+        if way in ("seek", "delete") and self.model.has_worker:
+            self.start_or_stop()
+        if way == "empty":
+            assert self.command("queue", "empty", QUEUE, "--yes")["removed"] == self.model.empty(
+                TOPICS, with_running=False
+            )
+        elif way == "seek":
             self.command("group", "seek", QUEUE, "--to=end", "--yes")
             self.model.empty(TOPICS)
-        else:
+        elif way == "trim":
             self.command("topic", "trim", TOPICS[self.priority(priority)], "--before=end", "--yes")
             self.model.empty([self.priority(priority)])
+        else:
+            self.run(self.sender.aclose())
+            self.command("queue", "delete", QUEUE, "--yes")
+            assert not self.lasting(f"*{QUEUE}*")
+            self.model.delete()
+            self.listed.clear()  # new jobs get these records
+            self.open_sender()
+        self.send([then])
 
     # --- comparing -----------------------------------------------------------------------------------------------
 
@@ -293,11 +311,9 @@ class Machine(RuleBasedStateMachine):
 
     @invariant()
     def is_like_the_model(self) -> None:
-        self.is_right = False
         self.pass_a_second()
         self.run(self.compare())
         self.run(self.sleep_until(self.model.now))
-        self.is_right = True
 
     @property
     def counts(self) -> dict[str, int]:
@@ -378,8 +394,9 @@ class Machine(RuleBasedStateMachine):
     def teardown(self) -> None:
         """The command and the page are compared once: they take longer."""
         try:
-            if self.is_right:
+            if sys.exception() is None:
                 self.pass_a_second()
+                assert not self.lasting("*:result")
                 self.compared.clear()
                 self.run(self.compare())
                 self.compare_snapshot(self.command("queue", "describe", QUEUE))

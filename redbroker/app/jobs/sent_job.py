@@ -196,7 +196,7 @@ class SentJob(Generic[R]):
         if (found := await self._read()) is None:
             return False
         job, origin, place = found
-        if not job.cancel and await self._gone(job) is not None:
+        if not job.cancel and (job.value or await self._gone(job)):
             return False
         return await QueueChanges(self._running_app().engine, job.queue).cancel_by_id(self.id, origin.keep_ms, place)
 
