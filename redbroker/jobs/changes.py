@@ -82,7 +82,8 @@ class QueueChanges:
 
     async def _cancel(self, job: FoundJob) -> Outcome:
         id, record = id_of(job.record), job.record
-        if wants_result(record) and await self._engine.results.read(id) is not None:
+        if wants_result(record) and OWN_ID.fullmatch(id):
+            await self._engine.results.note(id, queue=self._queue)  # its sender may not have stored that yet
             place = Place(job.topic, record.partition, id, record.offset, unique_of(record))
             return "done" if await self.cancel_by_id(id, result_ms(record), place) else "finished"
         if (job.key or record.offset < 0) and await self._take_out(job.topic, record.partition, job.key, id):
@@ -93,7 +94,10 @@ class QueueChanges:
         """Cancel a job that does not run, or delete a schedule, with this text. Returns whether there was one."""
         found = False
         for topic in topics:
-            found |= await self._take_out(topic, UNIQUE_PARTITION, unique)
+            if id := await repeated(
+                partial(self._engine.delayed.holder, topic, UNIQUE_PARTITION, unique), self._timeout_s
+            ):
+                found |= await self._take_out(topic, UNIQUE_PARTITION, unique, id)
             unschedule = partial(self._engine.delayed.unschedule, topic, unique, id=new_id())
             found |= await repeated(unschedule, self._timeout_s)
         return found
@@ -124,21 +128,24 @@ class QueueChanges:
         await asyncio.gather(*(self._take_out(topic, number, each.key, each.id) for each in found))
         return len(found)
 
-    async def _take_out(self, topic: Topic, number: int, key: str, only: str = "") -> bool:
+    async def _take_out(self, topic: Topic, number: int, key: str, id: str) -> bool:
         """Cancel a job that was sent with a delay or a unique text, unless it has begun. Its text is free at once."""
         engine = self._engine
-        cancel = partial(engine.delayed.cancel, topic, number, self._queue, key, id=new_id(), only=only)
+        cancel = partial(engine.delayed.cancel, topic, number, self._queue, key, id=new_id(), only=id)
         if (gone := await repeated(cancel, self._timeout_s)) is None:
             return False
+
+        async def finish() -> None:
+            is_out = gone.offset < 0 or await self._skip(topic, number, gone.offset, id)
+            needs_mark = gone.offset >= 0 and key == own_key(id)  # without a text, a process looks only at the result
+            if (needs_mark and not is_out) or (gone.batch and not any(map(wants_result, iter_records(gone.batch)))):
+                return
+            keep_ms = TTL_MS if (stored := await engine.results.read(id)) is None else Origin.of(stored).keep_ms
+            cancelled, keep_ms = no_result(id, self._queue, "cancelled"), max(keep_ms, TTL_MS * needs_mark)
+            await engine.results.store(id, cancelled, keep_ms, cancelled=True, topic=topic.name)
+
         with contextlib.suppress(KafkaError):  # then counts are right, and its sender learns it, a little later
-            is_out = gone.offset < 0 or await self._skip(topic, number, gone.offset, gone.id)
-            stored = await engine.results.read(gone.id) if gone.id else None
-            has_result = stored is not None or not gone.batch or any(map(wants_result, iter_records(gone.batch)))
-            if gone.id and has_result and (is_out or key != own_key(gone.id)):  # otherwise its process needs the mark
-                keep_ms = TTL_MS if stored is None else Origin.of(stored).keep_ms
-                keep_ms = max(keep_ms, TTL_MS) if gone.offset >= 0 and key == own_key(gone.id) else keep_ms
-                cancelled = no_result(gone.id, self._queue, "cancelled")
-                await engine.results.store(gone.id, cancelled, keep_ms, cancelled=True, topic=topic.name)
+            await repeated(finish, self._timeout_s)
         return True
 
     async def _skip(self, topic: Topic, number: int, offset: int, id: str) -> bool:

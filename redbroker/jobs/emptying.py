@@ -28,7 +28,10 @@ async def skip_waiting(engine: Engine, topic: Topic, number: int, queue: str) ->
         got = await share.acquire(member, LIMITS, end=at, most=1, whole=True, begin=0, new_first=True)
         if own := sorted(each[:2] for each in got.ranges if not each.dead):
             await share.acknowledge(member, LIMITS, [Acknowledgement("accept", *each) for each in own])
-        removed += sum(last - first + 1 for first, last in own)
+        counted = await engine.status.count([(topic, number, first, last + 1) for first, last in own])  # no markers
+        removed += sum(
+            each.records if each else last - first + 1 for (first, last), each in zip(own, counted, strict=True)
+        )
     for some in portions([offset for first, last, *_ in held for offset in range(first, last + 1)], AT_ONCE):
         outcomes = await asyncio.gather(*(share.change("cancel", offset, log.leader_epoch) for offset in some))
         removed += outcomes.count("done")

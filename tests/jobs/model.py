@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 UNFINISHED = ("waiting", "running", "retrying", "delayed")
-ATTEMPTS, PAUSE_S, CONCURRENCY = 2, 3.5, 2
+ATTEMPTS, PAUSE_S, RETRIED, CONCURRENCY = 2, 3.5, ConnectionError, 2
 
 
 @dataclass(eq=False)
@@ -28,6 +28,7 @@ class Job:
     state: str = "waiting"
     attempts: int = 0
     began: int = 0
+    error: type[Exception] | None = None
 
 
 @dataclass
@@ -101,11 +102,12 @@ class Model:
         job.state, job.attempts, job.began = "running", job.attempts + 1, job.attempts + 1
         self.running.append(job)
 
-    def finish(self, job: Job, succeeds: bool) -> None:
+    def finish(self, job: Job, error: type[Exception] | None) -> None:
         self.running.remove(job)
-        if succeeds:
+        job.error = error
+        if error is None:
             job.state = "succeeded"
-        elif job.attempts == ATTEMPTS:
+        elif job.attempts == ATTEMPTS or error is not RETRIED:
             job.state = "failed"
             self.dead.append(job)
         elif job.state == "running":
@@ -137,7 +139,7 @@ class Model:
         """A letter stays if an unfinished job has its text."""
         for job in list(self.dead):
             if not self.holder(job):
-                job.state, job.due, job.attempts, job.began = "waiting", self.now, 0, 0
+                job.state, job.due, job.attempts, job.began, job.error = "waiting", self.now, 0, 0, None
                 self.dead.remove(job)
 
     def empty(self, priorities: Collection[str], *, with_running: bool = True) -> int:

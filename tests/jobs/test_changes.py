@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -10,7 +11,10 @@ import pytest
 
 from redbroker import RedBroker, Retry, SentJob
 from redbroker.admin.over_redis import OverRedis
-from redbroker.admin.queues import queue_snapshot
+from redbroker.admin.queue_removal import empty_queue
+from redbroker.admin.queues import pause_queue, queue_snapshot
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.shares.delayed import Delayed
 from redbroker.engine.shares.results import Results
 from redbroker.jobs.changes import QueueChanges
 from redbroker.jobs.listing import list_jobs
@@ -139,6 +143,17 @@ async def test_a_job_whose_topic_was_deleted_cannot_be_cancelled(valkey: Server)
         assert await mails.state(sent) == ("failed", 0)
 
 
+async def test_emptying_does_not_count_the_marker_of_deleted_jobs(mails: Mails) -> None:
+    engine = mails.app.connection.engine
+    for value in ("fails", "0", "0", "0"):
+        await mails.send(value)
+    await asyncio.sleep(1)
+    await pause_queue(OverRedis(engine), "mails")
+    await engine.janitor.finished_jobs.delete(engine.topics.all()["mails"], 0, "mails", 1, int(time.time() * 1000))
+    assert (await mails.snapshot())["partitions"][0]["end"] == 5
+    assert await empty_queue(OverRedis(engine), "mails") == 1
+
+
 @pytest.mark.parametrize("delay", [None, "5s"])
 async def test_a_job_is_cancelled_before_that_is_in_its_result(
     mails: Mails, delay: str | None, monkeypatch: pytest.MonkeyPatch
@@ -150,6 +165,26 @@ async def test_a_job_is_cancelled_before_that_is_in_its_result(
     with pytest.raises(InterruptedError):
         await mails.queue.cancel("a")
     assert (await mails.state(sent))[0] == "cancelled"
+
+
+@pytest.mark.parametrize("delay", [None, "1h"])
+async def test_a_cancellation_is_complete_although_its_reply_is_lost(
+    mails: Mails, delay: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent, cancel = await mails.send("fails", unique="a", delay=delay, result=True), Delayed.cancel
+    errors = [KafkaError(ErrorCode.REQUEST_TIMED_OUT, "no reply")]
+
+    async def without_reply(*args: Any, **more: Any) -> Any:
+        reply = await cancel(*args, **more)
+        if errors:
+            raise errors.pop()
+        return reply
+
+    await asyncio.sleep(1)
+    monkeypatch.setattr(Delayed, "cancel", without_reply)
+    assert await mails.queue.cancel("a")
+    assert (await mails.app.connection.engine.results.read(sent.id)).cancel
+    assert (await mails.snapshot())["retrying"] == 0
 
 
 async def test_a_new_job_gets_the_text_of_one_that_is_half_cancelled(

@@ -52,7 +52,7 @@ from redbroker.jobs.listing import list_jobs
 from redbroker.jobs.records import level_names
 from redbroker.metrics.text import Text
 from redbroker.operations.records.schema_values import SchemaValues
-from tests.jobs.model import ATTEMPTS, CONCURRENCY, PAUSE_S, UNFINISHED, Job, Model
+from tests.jobs.model import ATTEMPTS, CONCURRENCY, PAUSE_S, RETRIED, UNFINISHED, Job, Model
 from tests.support.command import command
 from tests.support.virtual_redis import VirtualRedis
 from tests.support.virtual_time import VirtualLoop, clocks_of_loops
@@ -99,8 +99,8 @@ class Machine(RuleBasedStateMachine):
         self.operator, self.sender, self.process = (contextlib.AsyncExitStack() for _ in range(3))
         self.sent: dict[Job, SentJob] = {}
         self.listed: dict[Job, str] = {}  # the last name of each job in the lists
-        self.begun: list[tuple[str, int, asyncio.Future[bool]]] = []
-        self.gates: dict[Job, asyncio.Future[bool]] = {}
+        self.begun: list[tuple[str, int, asyncio.Future[Any]]] = []
+        self.gates: dict[Job, asyncio.Future[Any]] = {}
         self.labels, self.compared = 0, Counter[Job]()
         self.connection = self.run(self.operator.enter_async_context(Connection(URL)))
         self.engine = self.connection.engine
@@ -113,15 +113,15 @@ class Machine(RuleBasedStateMachine):
         return time.time()
 
     def declared(self) -> tuple[RedBroker, Any]:
-        app, retry = RedBroker(URL), Retry(attempts=ATTEMPTS, backoff="fixed", backoff_s=PAUSE_S)
+        app, retry = RedBroker(URL), Retry(attempts=ATTEMPTS, backoff="fixed", backoff_s=PAUSE_S, on=(RETRIED,))
         options = {"retry": retry, "keep": KEEP_S, "priorities": self.has_priorities, "partitions": self.partitions}
         return app, app.queue(QUEUE, value=str, **options)
 
     async def work(self, label: str, job: redbroker.Job) -> str:
         gate = asyncio.get_running_loop().create_future()
         self.begun.append((self.label(label, job.record.timestamp_ms), job.attempt, gate))
-        if not await gate:
-            raise ConnectionError(label)
+        if error := await gate:
+            raise error(label)
         return label.upper()
 
     def label(self, value: str, time_ms: int) -> str:
@@ -199,22 +199,19 @@ class Machine(RuleBasedStateMachine):
     @when(lambda model: model.running)
     @rule(pick=picks)
     def succeed(self, pick: int) -> None:
-        self.finish(one_of(self.model.running, pick), True)
+        self.finish(one_of(self.model.running, pick), None)
 
     @when(lambda model: model.running)
-    @rule(pick=picks, again=st.booleans())
-    def fail(self, pick: int, again: bool) -> None:
-        """`again`: also in its next attempt, if that begins after the pause."""
+    @rule(pick=picks, error=st.sampled_from([RETRIED, RETRIED, ValueError]))
+    def fail(self, pick: int, error: type[Exception]) -> None:
         job = one_of(self.model.running, pick)
-        self.finish(job, "@" in job.label and job.attempts == ATTEMPTS)  # a redrive would change its label
-        if again and job.state == "retrying" and "@" not in job.label:
-            self.wait(4)
-            if job in self.model.running:
-                self.finish(job, False)
+        if "@" in job.label:  # no dead letter: a redrive would change its label
+            return self.finish(job, RETRIED if job.attempts < ATTEMPTS else None)
+        return self.finish(job, error)
 
-    def finish(self, job: Job, succeeds: bool) -> None:
-        self.gates.pop(job).set_result(succeeds)
-        self.model.finish(job, succeeds)
+    def finish(self, job: Job, error: type[Exception] | None) -> None:
+        self.gates.pop(job).set_result(error)
+        self.model.finish(job, error)
 
     @rule(seconds=st.integers(1, 3))
     def wait(self, seconds: int) -> None:
@@ -373,8 +370,8 @@ class Machine(RuleBasedStateMachine):
             assert status.state in (["running"] if job in self.model.running else ["failed", "cancelled"])
         else:
             assert (job.label, status.state, status.attempt) == (job.label, job.state, job.began)
-            has_error = job.state == "failed" or (job.state in UNFINISHED and job.began > (job.state != "retrying"))
-            assert status.error == (f"ConnectionError: {job.label}" if has_error else None)
+            has_error = job.error and job.state != "cancelled"
+            assert status.error == (f"{job.error.__name__}: {job.label}" if has_error else None)
         if job.state == "succeeded":
             assert status.result == await sent.result(0) == job.label.upper()
         else:

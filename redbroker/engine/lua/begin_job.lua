@@ -17,6 +17,7 @@ if cancel then
   return 1
 end
 if value and string.sub(value, 1, 1) ~= '!' then return 0 end -- it has succeeded, but was not acknowledged
+if value and attempt == '1' then redis.call('HDEL', result, 'error') end
 redis.call('HDEL', result, 'value', 'progress')
 redis.call('HSET', result, 'queue', queue, 'attempt', attempt, 'until', string.format('%.0f', clock() + lock_ms))
 redis.call('PEXPIRE', result, ttl_ms)

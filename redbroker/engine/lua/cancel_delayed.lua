@@ -3,7 +3,7 @@
 -- The key is free at once. If the record is in the log, it stays there, but no member handles it: see begin_unique.lua.
 --
 -- `id` has 16 characters, and is the same if the call is repeated. Then `cancelled` is the same for two minutes.
--- `record` is the id of the record, and `batch` has it if it was not in the log. A repeated call returns neither.
+-- `record` is the id of the record, and `batch` has it if it was not in the log. A repeated call returns `only`.
 -- If `only` is not empty, a record with another id stays. Without a `unique_key`, this is the record, if it is not in
 -- the log. `offset` is -1 then.
 --
@@ -14,7 +14,7 @@
 
 if is_done(delayed, id) then
   write_for_wait(unique)
-  return {1, '', '', -1}
+  return {1, only, '', tonumber(string.match(redis.call('HGET', unique, only) or '', '^cancelled (%d+)') or -1)}
 end
 local record, offset = string.match(redis.call('HGET', unique, unique_key) or '', '^(%S+) (%-?%d+)')
 if unique_key == '' and redis.call('HEXISTS', delayed_batches, only) == 1 then record, offset = only, '-1' end

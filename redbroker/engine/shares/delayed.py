@@ -74,7 +74,7 @@ class DelayedRecord(NamedTuple):
 
 
 class CancelledRecord(NamedTuple):
-    """A record that was cancelled. `batch` has it if it was not in the log. If a call was repeated, both are empty."""
+    """A record that was cancelled. `batch` has it if it was not in the log. See cancel_delayed.lua."""
 
     id: str
     batch: bytes
