@@ -52,6 +52,12 @@ FAULTS = {
     "a delayed job that is sent again is stored again": Planted(
         "queues", "engine/lua/delay.lua", "if is_done(delayed, id) then", "if false then"
     ),
+    "a job whose lock has ended runs again although it was cancelled": Planted(
+        "functions", "engine/lua/begin_job.lua", "if cancel then", "if false then"
+    ),
+    "a job keeps its unique text until it is acknowledged": Planted(
+        "functions", "engine/lua/delay.lua", "other ~= ended and ", ""
+    ),
     "a commit of a stream task that is sent again runs again": Planted(
         "streams", "engine/lua/commit_task.lua", "if tonumber(stored) == number then return 0 end", ""
     ),
