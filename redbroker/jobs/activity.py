@@ -4,7 +4,7 @@
     running    by member   JSON {process, jobs: {record: for how many ms it runs}}, the oldest ones
     errors     by record   why the last attempt of an unfinished job has failed
 
-A later version may add keys, and items at the end of a row. Kafka's clients and the SDK before 0.8 report nothing.
+A later version may add keys, and items at the end of a row. Kafka's clients and the SDK up to 0.7 report nothing.
 """
 
 from __future__ import annotations

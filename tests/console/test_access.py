@@ -278,7 +278,7 @@ def test_a_change_that_redis_may_have_stored_is_in_the_audit_log(caplog: pytest.
     assert (line["change"], line["topic"], "error" in line) == ("create topic", "orders", True)
 
 
-FORM = {"name": "payroll", "topic": "salaries", "plan": '[["salaries",0,1,0]]', "value": "x"}
+FORM = {"name": "payroll", "topic": "salaries", "plan": '[["salaries",0,1,0]]', "value": "x", "change": "pause"}
 
 
 def test_without_rights_no_page_has_a_name_and_no_change_is_possible(guarded: Site, valkey: Server) -> None:

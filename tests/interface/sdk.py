@@ -39,7 +39,7 @@ INTERNAL = {
     "KeyContext": "__init__ is_by_clock timer",
     "Operation": "keep",
     "Producer": "async_class cancels_calls config sessions",
-    "Queue": "app begin keep_schedules options result_type schedules sender workers",
+    "Queue": "app begin create keep_schedules options result_type schedules sender workers",
     "SentJob": "__init__",
     "SessionWindows": "open_ms",
     "SettingsError": "__init__",

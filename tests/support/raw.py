@@ -124,7 +124,7 @@ class RawEngine:
         self.workers = RawWorkers()
         self.security = self.changes = RawSecurity()
         self.stored_audit = None
-        self.topics = SimpleNamespace(configs=SimpleNamespace(broker={}), losses=0)
+        self.topics = SimpleNamespace(configs=SimpleNamespace(broker={}), losses=0, get={}.get, watch=lambda call: None)
         self.groups = SimpleNamespace(rebalances={}, limit_patterns=lambda visible: None)
         self.transactions = SimpleNamespace(ended={})
         self.storage = SimpleNamespace(stats=RedisStats())

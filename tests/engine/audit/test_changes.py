@@ -33,13 +33,14 @@ from tests.support.transactions import TransactionalProducer
 
 CHANGE_NOTHING = {
     "acl list", "cluster status", "console", "consume", "dev", "dlq list", "dlq show", "doctor", "group describe",
-    "group list", "lag", "mirror status", "queue describe", "queue list", "quota list", "size", "streams describe",
-    "streams list", "tier check", "tier status", "topic describe", "topic list", "transaction describe",
-    "transaction list", "user list", "version", "voter", "worker",
+    "group list", "lag", "memory", "mirror status", "queue describe", "queue jobs", "queue list", "quota list", "size",
+    "streams describe", "streams list", "tier check", "tier status", "topic describe", "topic list",
+    "transaction describe", "transaction list", "user list", "version", "voter", "worker",
 }  # fmt: skip
 IN_OTHER_TESTS = {
     "acl add", "acl remove", "quota remove", "quota set", "user create", "user delete",  # tests/broker/test_audit.py
     "queue delete", "queue empty",  # tests/admin/test_effects.py
+    "queue pause", "queue resume", "queue run",  # tests/admin/test_queues.py
     "cluster add-copy", "cluster add-voter", "cluster adopt", "cluster copies-min", "cluster elect", "cluster init",
     "cluster lead", "cluster remove-copy", "cluster remove-voter", "dlq resend", "mirror finish", "mirror return",
     "mirror run", "queue cancel", "queue redrive", "streams delete", "streams reset", "tier claim", "tier recover",

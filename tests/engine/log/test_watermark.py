@@ -349,7 +349,13 @@ def stored_watermark(server: Server, topic: Topic) -> int:
 
 async def until_stored(server: Server, topic: Topic, offset: int) -> None:
     """Wait until this high watermark is stored."""
-    await until(lambda: stored_watermark(server, topic) == offset)
+
+    def is_stored() -> bool:
+        with contextlib.suppress(ConnectionError):  # Sentinel closes the connections of a replica that it promotes
+            return stored_watermark(server, topic) == offset
+        return False
+
+    await until(is_stored)
 
 
 @pytest.mark.parametrize("closes", [True, False])
