@@ -38,28 +38,26 @@ class TableJoin(Operator):
 
     def __init__(self, left: View, right: View, joiner: RowJoiner) -> None:
         super().__init__()
-        self._left, self._right, self._joiner = left, right, joiner
+        self.views, self._joiner = [left, right], joiner
 
     async def left(self, records: Records) -> None:
         """Process changes of the left table."""
-        await self._join(records, self._right, self._joiner.join, self._joiner.alone_left)
+        await self._join(records, self.views[1], self._joiner.join, self._joiner.alone_left)
 
     async def right(self, records: Records) -> None:
         """Process changes of the right table."""
         join = self._joiner.join
-        await self._join(records, self._left, lambda key, right, left: join(key, left, right), self._joiner.alone_right)
+        await self._join(records, self.views[0], lambda key, own, left: join(key, left, own), self._joiner.alone_right)
 
     async def _join(self, records: Records, others: View, join: Callable[[Any, Any, Any], Any], alone: bool) -> None:
         assert records.old is not None
-        await others.load(records.keys)
         new: list[Any] = []
         old: list[Any] = []
         times_ms: list[int] = []
         wanted: list[bool] = []
-        for key, after, before, time_ms in zip(
-            records.keys, records.values, records.old, records.times_ms, strict=True
+        for key, after, before, time_ms, other in zip(
+            records.keys, records.values, records.old, records.times_ms, await others.rows(records), strict=True
         ):
-            other = others.get(key)
             wanted.append(other is not None or (alone and (after is not None or before is not None)))
             value = None if other is None else other.value
             old.append(join(key, before, own_copy(value)))

@@ -26,7 +26,7 @@ class TableLookup(Operator):
         self, task: TaskContext, name: str, rows: Rows, joiner: Joiner, *, left: bool, needs_key: bool
     ) -> None:
         super().__init__()
-        self._counts, self._name, self._rows, self._joiner = task.counts, name, rows, joiner
+        self._counts, self._name, self.rows, self._joiner = task.counts, name, rows, joiner
         self._left, self._needs_key = left, needs_key
 
     async def ignore(self, records: Records) -> None:
@@ -35,7 +35,7 @@ class TableLookup(Operator):
     async def process(self, records: Records) -> None:
         """Join records. Those without a value are skipped, as in Kafka Streams."""
         records = self._counts.usable(self._name, records, keys=self._needs_key, values=True)
-        rows = await self._rows.get_many(records)
+        rows = await self.rows.get_many(records)
         if not self._left and None in rows:
             found = [row is not None for row in rows]
             records, rows = records.where(found), list(compress(rows, found))

@@ -32,7 +32,7 @@ class TimeWindowAggregate(Operator):
 
     def __init__(self, task: TaskContext, of: Aggregation, windows: TimeWindows) -> None:
         super().__init__()
-        self._windows, self._store, self._late = windows, task.windows(of.store), LateRecords(task, of)
+        self.windows, self._store, self._late = windows, task.windows(of.store), LateRecords(task, of)
         self._counts, self._batch, self._name = task.counts, task.batch, of.store
         self._key, self._value, self._initial, self._update = of.key, of.result, of.initial, of.update
         self._retention_ms = of.retention_ms
@@ -47,9 +47,9 @@ class TimeWindowAggregate(Operator):
         records = self._counts.usable(self._name, records)
         if not records.keys:
             return
-        self._batch.expect(self._name, len(records.keys) * self._windows.size_ms // self._windows.advance_ms)
-        starts, places = self._windows.starts(records.times_ms)
-        closed_ms = self._windows.closed(records.now_ms)
+        self._batch.expect(self._name, len(records.keys) * self.windows.size_ms // self.windows.advance_ms)
+        starts, places = self.windows.starts(records.times_ms)
+        closed_ms = self.windows.closed(records.now_ms)
         on_time = [start > closed_ms[place] for start, place in zip(starts, places, strict=True)]
         if not all(on_time):
             missed = {place for place, is_on_time in zip(places, on_time, strict=True) if not is_on_time}
@@ -75,7 +75,7 @@ class TimeWindowAggregate(Operator):
 
     def _set_end(self, start: int) -> None:
         """Set when a window is due: when it closes, or later if queries need it."""
-        windows = self._windows
+        windows = self.windows
         self._store.set_end(start, max(windows.end_ms(start) + windows.grace_ms, start + self._retention_ms))
 
 
@@ -87,7 +87,7 @@ class TimeWindowUpdates(TimeWindowAggregate):
         keys, values, times_ms = records.keys, records.values, records.times_ms
         fields: list[Any] = list(map(self._key.encode, keys))
         windows = await self._open(fields, starts, places)
-        ends = {start: self._windows.end_ms(start) for start in windows}
+        ends = {start: self.windows.end_ms(start) for start in windows}
         new_keys, old, new, new_times_ms = [], [], [], []
         for start, place in zip(starts, places, strict=True):
             window, field, time_ms = windows[start][0], fields[place], times_ms[place]
@@ -153,7 +153,7 @@ class FinalTimeWindows(TimeWindowAggregate):
         values: list[Any] = []
         times_ms: list[int] = []
         while (most := RESULTS_MAX - len(keys)) and (start := await self._store.ended(now_ms)) is not None:
-            found, end = await self._store.window(start).take(most), self._windows.end_ms(start)
+            found, end = await self._store.window(start).take(most), self.windows.end_ms(start)
             for field, stored in found:
                 keys.append(WindowedKey(self._key.decode(field), start, end))
                 values.append(self._value.decode(stored[TIME.size :]))

@@ -38,10 +38,13 @@ class View(Rows, Protocol):
     def get(self, key: Any) -> Valued | None:
         """The value of a key; None if the table does not have it."""
 
-    async def get_many(self, records: Records) -> list[Any]:
+    async def rows(self, records: Records) -> list[Valued | None]:
+        """`load` and `get` for the key of each record."""
         await self.load([key for key in records.keys if key is not None])
-        found = [None if key is None else self.get(key) for key in records.keys]
-        return [None if each is None else each.value for each in found]
+        return [None if key is None else self.get(key) for key in records.keys]
+
+    async def get_many(self, records: Records) -> list[Any]:
+        return [None if each is None else each.value for each in await self.rows(records)]
 
 
 class StoredView(View):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
-from itertools import repeat
+from itertools import groupby, repeat
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.functions import call_each
@@ -16,7 +17,7 @@ from redbroker.wire.schema_ids import with_id
 
 if TYPE_CHECKING:
     from redbroker.streams.stream_time import StreamTime
-    from redbroker.streams.tasks.inputs import Run
+    from redbroker.streams.tasks.inputs import Input, Run
 
 
 async def load_schemas(runs: Sequence[Run]) -> None:
@@ -27,10 +28,11 @@ async def load_schemas(runs: Sequence[Run]) -> None:
                 await serde.schema.load(records)
 
 
-def decoded(runs: Sequence[Run], time: StreamTime, latest_ms: int) -> Records:
-    """The records of topics that are all internal, or all of the application. Raises if one of them is wrong.
+def decoded(runs: Sequence[Run], time: StreamTime, latest_ms: int, order: Sequence[Input] = ()) -> Records:
+    """The records of some topics. Raises if one of them is wrong.
 
     latest_ms   the largest timestamp that a record may have
+    order       the topic of each record, if there are several runs: see `Interleaved`
     """
     keys: list[Any] = []
     values: list[Any] = []
@@ -56,9 +58,26 @@ def decoded(runs: Sequence[Run], time: StreamTime, latest_ms: int) -> Records:
         values += some_values
         headers += some_headers
     check_times(times_ms, latest_ms)
-    is_internal = runs[0][0].source.internal
-    now_ms = time.of_internal_records(times_ms, headers) if is_internal else time.of_records(times_ms)
+    kinds = [(runs[0][0].source.internal, len(keys))]
+    if len(runs) > 1:  # from here on, the columns are in the order of time, and not in that of `runs`
+        places = _places(runs, order)
+        columns: list[list[Any]] = [keys, values, times_ms, headers]
+        keys, values, times_ms, headers = ([each[at] for at in places] for each in columns)
+        kinds = [(kind, len(list(some))) for kind, some in groupby(each.source.internal for each in order)]
+    now_ms: list[int] = []
+    for is_internal, count in kinds:
+        at = slice(len(now_ms), len(now_ms) + count)
+        now_ms += time.of_internal_records(times_ms[at], headers[at]) if is_internal else time.of_records(times_ms[at])
     return Records(keys, values, times_ms, without_time(headers), now_ms)
+
+
+def _places(runs: Sequence[Run], order: Sequence[Input]) -> list[int]:
+    """Where the first record is among those of all runs, the second, …"""
+    found: dict[Input, deque[int]] = {each: deque() for each, _ in runs}
+    first = 0
+    for each, records in runs:
+        found[each] += range(first, first := first + len(records))
+    return [found[each].popleft() for each in order]
 
 
 def _decode(part: str, decode: Callable[[bytes | None], Any], data: Sequence[bytes | None]) -> list[Any]:

@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import deque
-from collections.abc import Callable, Sequence
-from itertools import islice
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from heapq import merge
+from itertools import chain, groupby, islice, repeat
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
@@ -43,6 +44,17 @@ Then the first half does not wait any longer.
 """
 Run = tuple["Input", Sequence["ConsumerRecord"]]
 """Some records of one topic, which come one after another."""
+
+
+class Interleaved(list[Run]):
+    """The records of several topics, as one run for each. `order` has the topic of the first record, the second, …"""
+
+    order: Sequence[Input]
+
+    def in_order(self) -> list[Run]:
+        """The runs as they come one after another."""
+        left = {source: iter(records) for source, records in self}
+        return [(source, [next(left[source]) for _ in some]) for source, some in groupby(self.order)]
 
 
 class Input:
@@ -99,6 +111,10 @@ class Input:
     def first_ms(self) -> int:
         """The time of the next record."""
         return self.time_ms(self._records[0])
+
+    def times_ms(self) -> Iterator[int]:
+        """The times of the next records."""
+        return map(self.time_ms, self._records)
 
     def latest_ms(self) -> int:
         """A time that no record before the last one has to wait for."""
@@ -190,15 +206,9 @@ class Inputs:
         if len(self.by_topic) == 1 and not self._awaited:
             [only] = self.by_topic.values()
             return (only, only.take(most, math.inf)) if len(only) else None
-        waiting = []
-        for topic, each in self.by_topic.items():
-            # The high watermark can be lower than it was for the owner before, so `at_end` does not end the repetition.
-            if each.repeats or not (len(each) or self._at_end(topic)):
-                return None
-            if len(each):
-                waiting.append((each.first_ms(), each.rank, each))
-        if not waiting:
+        if self._must_read or not len(self):
             return None
+        waiting = [(each.first_ms(), each.rank, each) for each in self.by_topic.values() if len(each)]
         waiting.sort(key=itemgetter(0, 1))
         (time_ms, rank, first), *others = waiting
         until_ms = self._until_ms(time_ms) if self._awaited else math.inf
@@ -211,11 +221,28 @@ class Inputs:
 
     def next_runs(self, most: int) -> list[Run]:
         """The next records, at most `most`, of all topics."""
-        runs = []
-        while most and (found := self.next(most)):
-            runs.append(found)
-            most -= len(found[1])
+        here = sorted(filter(len, self.by_topic.values()), key=lambda each: each.rank)
+        if len(here) < 2 or self._must_read:
+            found = self.next(most)
+            return [] if found is None else [found]
+        until_ms = self._until_ms(int(self.first_ms)) if self._awaited else math.inf
+        # After the last record of a topic that has more, nothing can follow: its next one could be earlier.
+        ends = [[] if self._at_end(each.source.topic) else [(-1, -1)] for each in here]
+        times = [chain(zip(each.times_ms(), repeat(number)), ends[number]) for number, each in enumerate(here)]
+        order = []
+        for time_ms, number in islice(merge(*times), most):
+            if number < 0 or time_ms > until_ms:
+                break
+            order.append(here[number])
+        runs = Interleaved((each, each.take(count, math.inf)) for each, count in Counter(order).items())
+        runs.order = order
         return runs
+
+    @property
+    def _must_read(self) -> bool:
+        """Whether the next record can be one that is not here yet."""
+        # The high watermark can be lower than it was for the owner before, so `at_end` does not end the repetition.
+        return any(each.repeats or not (len(each) or self._at_end(topic)) for topic, each in self.by_topic.items())
 
     def ready(self, source: Input) -> int:
         """How many records of a topic need not wait for tasks upstream."""

@@ -26,7 +26,7 @@ class Pipeline:
 
     sources    the operators that get the records of each topic
     sinks      how far the records for each internal topic can be behind the stream time, in ms
-    mixed      processes all topics together, if that is possible
+    mixed      processes all topics and branches together, if that is possible
     idle_ms    after so long without records, the stream time goes on with the clock; infinite if no operator needs it
     """
 
@@ -50,7 +50,7 @@ class Pipeline:
                 needs_time = operator in delayed or (node.feeds_windows and self._delays[operator] > 0)
                 operator.keeps_order = not needs_time
         self.sources = {source.topic: built[source.node] for source in subtopology.sources}
-        self.mixed = Mixed.find(subtopology, built, task.counts)
+        self.mixed = Mixed.find(subtopology, built, task)
         self.idle_ms = min((node.idle_ms for node in subtopology.nodes if node.idle_ms is not None), default=math.inf)
 
     @property

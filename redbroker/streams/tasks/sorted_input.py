@@ -15,9 +15,10 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from heapq import heappop, heappush
 from itertools import chain
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from redbroker.streams.outputs.ahead import size_of
@@ -105,6 +106,9 @@ class SortedInput(Input):
 
     def first_ms(self) -> int:
         return self._entries[0][0]
+
+    def times_ms(self) -> Iterator[int]:
+        return map(itemgetter(0), self._entries)
 
     def latest_ms(self) -> int:
         return self._entries[-1][0]

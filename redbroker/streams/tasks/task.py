@@ -41,7 +41,7 @@ from redbroker.streams.stream_time import StreamTime
 from redbroker.streams.tasks.commits import Commits, Position
 from redbroker.streams.tasks.decoding import decoded, load_schemas
 from redbroker.streams.tasks.due import DueOneByOne
-from redbroker.streams.tasks.inputs import LIVE_MS, Input, Inputs, Run
+from redbroker.streams.tasks.inputs import LIVE_MS, Input, Inputs, Interleaved, Run
 from redbroker.streams.tasks.pipeline import Pipeline
 from redbroker.streams.tasks.sorted_input import SortedInput
 
@@ -398,16 +398,17 @@ class Task:
     async def _process(self, runs: Sequence[Run], *, again: bool = False) -> None:
         """Process records as one batch. If one fails, it changes nothing, and the others are processed."""
         await load_schemas(runs)
+        order = runs.order if isinstance(runs, Interleaved) else [each for each, some in runs for _ in some]
         failure = None
         self._before = self.time.now_ms, self.time.seen_ms
         self.batch.begin(can_divide=not again)
         try:
             if self._spans is not None and self._spans.are_recorded:
                 with self._spans.around(runs) as traced, cancelled_as_failure():
-                    await self._process_once(traced)
+                    await self._process_once(traced, order)
             else:
                 with cancelled_as_failure():
-                    await self._process_once(runs)
+                    await self._process_once(runs, order)
         except StateError:
             raise
         except Exception as error:
@@ -437,17 +438,21 @@ class Task:
                 self._epochs[source.source.topic] = records[-1].leader_epoch
         self._accept()
 
-    async def _process_once(self, runs: Sequence[Run]) -> None:
+    async def _process_once(self, runs: Sequence[Run], order: Sequence[Input]) -> None:
         for _, records in runs if self._broken else ():
             for each in records:
                 if error := self._broken.get((each.topic, each.offset)):
                     raise error
-        batch = decoded(runs, self.time, self._failures.latest_ms())
+        batch = decoded(runs, self.time, self._failures.latest_ms(), order)
         self._record_ms = batch.now_ms[-1]
         for source, records in runs:
             self.counts.add(source.source.node.name, "records", len(records))
-        if self._pipeline.mixed is not None and len(runs) > 1:
-            await self._pipeline.mixed.process(runs, batch)
+        if (mixed := self._pipeline.mixed) and (len(runs) > 1 or (source.one_by_one and len(order) > 1)):
+            last = 0
+            while (first := last) < len(order):
+                await self._advance_before(batch.now_ms[first])
+                last = mixed.end_of_part(batch.now_ms, first, self._pipeline.next_ms)
+                await mixed.process(order[first:last], batch.part(first, last))
         elif not source.one_by_one:
             if len(self.inputs.by_topic) > 1:
                 await self._advance_before(batch.now_ms[0])
@@ -553,6 +558,7 @@ class Task:
 def divided(runs: Sequence[Run], count: int) -> Iterator[Sequence[Run]]:
     """Up to `count` parts of some runs, or of the records of a single one."""
     if len(runs) > 1:
+        runs = runs.in_order() if isinstance(runs, Interleaved) else runs
         yield from portions(runs, -(-len(runs) // count))
         return
     [(source, records)] = runs

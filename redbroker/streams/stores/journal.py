@@ -1,0 +1,86 @@
+"""What a batch has written to tables, so that a join can read them as they were at each record (`tasks/mixed.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from operator import attrgetter, itemgetter
+from typing import TYPE_CHECKING, Any
+
+from redbroker.streams.stores.store import MISSING
+from redbroker.streams.stores.view import Valued, View
+
+if TYPE_CHECKING:
+    from redbroker.engine.streams.stored_task import StateReads, Written
+    from redbroker.streams.records import Records
+
+
+class Placed(list[tuple[str, bytes | None]]):
+    """The headers of a record, which operators pass on to its results, with its place in the batch."""
+
+    __slots__ = ("place",)
+    place: int
+
+
+def placed(records: Records, places: Iterable[int]) -> Records:
+    """The same records at these places."""
+    headers = list(map(Placed, records.headers))
+    for each, place in zip(headers, places, strict=True):
+        each.place = place
+    return records._replace(headers=headers)
+
+
+def places_of(records: Records) -> list[int]:
+    """The places that `placed` has set."""
+    return list(map(attrgetter("place"), records.headers))
+
+
+class Journal:
+    """`changes`: of all tables, in the order of their places."""
+
+    def __init__(self, reads: StateReads) -> None:
+        self._reads = reads
+        self.changes: list[tuple[int, Written]] = []
+
+    def results(self, records: Records) -> None:
+        """An operator has these results. If it is a table, it has written one value for each."""
+        if self._reads.written is not None:
+            self.changes += zip(places_of(records), self._reads.written, strict=True)
+            self.changes.sort(key=itemgetter(0))
+            self._reads.written = None
+
+
+class JournalView(View):
+    """A table. For records, it undoes the changes of the batch, and repeats them between the reads."""
+
+    def __init__(self, view: View, journal: Journal) -> None:
+        self._view, self._changes = view, journal.changes
+
+    async def load(self, keys: Iterable[Any]) -> None:
+        await self._view.load(keys)
+
+    def get(self, key: Any) -> Valued | None:
+        return self._view.get(key)
+
+    async def get_many(self, records: Records) -> list[Any]:
+        return await View.get_many(self, records) if self._changes else await self._view.get_many(records)
+
+    async def rows(self, records: Records) -> list[Valued | None]:
+        if not self._changes:
+            return await self._view.rows(records)
+        undone, get, found = self._changes[::-1], self._view.get, []
+        for _, (values, field, before, _) in undone:
+            if before is MISSING:
+                del values[field]
+            else:
+                values[field] = before
+        try:
+            await self._view.load([key for key in records.keys if key is not None])
+            for key, place in zip(records.keys, places_of(records), strict=True):
+                while undone and undone[-1][0] <= place:
+                    _, (values, field, _, after) = undone.pop()
+                    values[field] = after
+                found.append(None if key is None else get(key))
+        finally:
+            for _, (values, field, _, after) in reversed(undone):
+                values[field] = after
+        return found
