@@ -56,3 +56,8 @@ async def until_settled(app: RedBroker, timeout_s: float = 30) -> None:
             return False  # it still gives partitions to a process that has left
 
     await until(is_settled, timeout_s)
+
+
+def with_own_times(stream: Any) -> Any:
+    """A stream of pairs, value and time, as one of these values at these times. The stream time stays as it is."""
+    return stream.process(lambda pair, ctx: ctx.forward(pair[0], timestamp_ms=pair[1]))

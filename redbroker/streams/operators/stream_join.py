@@ -15,12 +15,14 @@ import struct
 from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from itertools import cycle, repeat
+from itertools import cycle, islice, repeat
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.functions import CONSTANT
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
+from redbroker.streams.stores import parts
+from redbroker.streams.stores.parts import ENTRY, FLAG_AT, TO_VALUES
 from redbroker.streams.stores.store import TIME
 
 if TYPE_CHECKING:
@@ -33,9 +35,6 @@ if TYPE_CHECKING:
 
 DUE_MAX = 1_000
 """Records without a partner that come out before the event loop can do something else."""
-ENTRY = struct.Struct(">q?I")
-"""Before each stored value: its time, whether it has had no partner yet, and its size."""
-ALONE_AT = 8
 MEMBER = struct.Struct(">Q?")
 """A timer has this before its key: a time, and whether it is of the left side. So timers are in Kafka's order."""
 Place = tuple[int, int]
@@ -43,9 +42,9 @@ Place = tuple[int, int]
 
 
 class KeyRecords:
-    """The records of one key in one window: a field in Redis, which a batch reads and writes once.
+    """The records of one key in one window, or a part of them: a field in Redis, which a batch reads and writes once.
 
-    data         the field: the records in the order in which they came
+    data         the field: an `ENTRY` for each record, whose flag says that it has had no partner yet
     is_changed   whether the batch must store it
     """
 
@@ -85,9 +84,9 @@ class KeyRecords:
 
     def take_alone(self, at: int) -> bool:
         """Whether a record has had no partner yet. From now on, it counts as one that had."""
-        if not self.data[at + ALONE_AT]:
+        if not self.data[at + FLAG_AT]:
             return False
-        self._change()[at + ALONE_AT] = False
+        self._change()[at + FLAG_AT] = False
         return True
 
     def _change(self) -> bytearray:
@@ -103,7 +102,9 @@ class Side:
     before_ms, after_ms   where the partners of its records are
     is_outer              its records come out even if they have no partner
     join                  `join(key, own value, value of the other side)`
-    latest_ms             the largest time of its records
+    latest_ms             the largest time of its records, but not after the stream time
+    last_start            the start of the window that the batch has added to last
+    divided               the starts of the windows in which a key has parts
     """
 
     def __init__(
@@ -113,7 +114,8 @@ class Side:
         self.windows, self.value, self.join = windows, value, join
         self.before_ms, self.after_ms, self.is_outer, self.is_left = before_ms, after_ms, is_outer, is_left
         self.field = b"left" if is_left else b"right"
-        self.latest_ms = -1
+        self.latest_ms = self.last_start = -1
+        self.divided: set[int] = set()
 
 
 class StreamJoin(Operator):
@@ -138,6 +140,7 @@ class StreamJoin(Operator):
         )  # fmt: skip
         self.delay_ms = 0 if how == "inner" else max(window.before_ms, window.after_ms) + window.grace_ms
         self._open: dict[tuple[Window, bytes], KeyRecords] = {}  # what the batch has used
+        self._grown: dict[tuple[Side, int, bytes], tuple[bytes, int]] = {}  # by window and part: its key, and a time
 
     async def left(self, records: Records) -> None:
         """Process records of the left stream."""
@@ -159,7 +162,8 @@ class StreamJoin(Operator):
 
     async def _process(self, sides: Iterable[Side], records: Records) -> None:
         fields: list[Any] = list(map(self._key.encode, records.keys))
-        await self._load(fields, records.times_ms)
+        sides = list(islice(sides, len(fields)))
+        await self._load(sides, fields, records.times_ms)
         results: list[Row] = []
         skipped, expect, pause = 0, self._task.batch.expect, DUE_MAX
         for this, field, key, value, time_ms, headers, now_ms in zip(
@@ -193,12 +197,15 @@ class StreamJoin(Operator):
                 results.append((key, this.join(key, own, None), time_ms, headers, now_ms))
                 is_alone = False
             if time_ms > this.latest_ms:
-                this.latest_ms = time_ms
+                this.latest_ms = time_ms if time_ms <= now_ms else max(this.latest_ms, now_ms)
             if is_alone or time_ms > this.latest_ms - self._kept_ms:
                 self._add(this, field, time_ms, is_alone, data)
         self._store_open()
+        for (side, start, _), (field, time_ms) in self._grown.items():
+            if parts.divide(side.windows.window(start), field, time_ms):
+                side.divided.add(start)
         for side in self._left, self._right:
-            self._latest.put(side.field, TIME.pack(side.latest_ms))
+            self._store_latest(side)
         if skipped:
             self._task.counts.add(self._name, "skipped", skipped)
         await self.forward(Records.of(results))
@@ -209,23 +216,36 @@ class StreamJoin(Operator):
         """The start of the window in which records of this time are stored."""
         return time_ms - time_ms % self._size_ms if time_ms > 0 else 0
 
-    async def _load(self, fields: Sequence[Any], times_ms: Sequence[int]) -> None:
+    async def _load(self, sides: Sequence[Side], fields: Sequence[Any], times_ms: Sequence[int]) -> None:
         """Read what the records of a batch need. Windows that this process has created need no request."""
         self._open.clear()  # a batch may have failed
+        self._grown.clear()
         await self._load_latest()
         known = [field for field in fields if field is not None] if None in fields else fields
         size_ms = self._size_ms
         places = {(time_ms + distance_ms) // size_ms for distance_ms in self._reach_ms for time_ms in times_ms}
         for place in places:
             for side in self._left, self._right:
-                await side.windows.load(max(0, place * size_ms), known)
+                window = await side.windows.load(start := max(0, place * size_ms), known)
+                if start in side.divided:
+                    oldest_ms = side.latest_ms - self._kept_ms + 1
+                    await parts.load(window, [
+                        (field, time_ms + 1, time_ms) if this is side
+                        else (field, max(time_ms - this.before_ms, oldest_ms), time_ms + this.after_ms)
+                        for this, field, time_ms in zip(sides, fields, times_ms, strict=True)
+                        if field is not None and parts.is_index(window.get(field))
+                    ])  # fmt: skip
 
     async def _load_latest(self) -> None:
         """Read the largest time of each side. It hides older records, as in Kafka Streams."""
         await self._latest.load((b"left", b"right"))
         for side in self._left, self._right:
-            stored = self._latest.get(side.field)
-            side.latest_ms = -1 if stored is None else TIME.unpack(stored)[0]
+            latest_ms, *starts = (each for (each,) in TIME.iter_unpack(self._latest.get(side.field) or TIME.pack(-1)))
+            side.latest_ms, side.divided, side.last_start = latest_ms, set(starts), -1
+
+    def _store_latest(self, side: Side) -> None:
+        """Version 0.7 expects only the time. So it stops before its first record while a key has parts."""
+        self._latest.put(side.field, b"".join(map(TIME.pack, (side.latest_ms, *side.divided))))
 
     def _partners(self, side: Side, field: bytes, first_ms: int, last_ms: int) -> list[tuple[int, bytes]]:
         """The times and values of a key between two times, earliest first. They are not alone any more."""
@@ -238,11 +258,12 @@ class StreamJoin(Operator):
             stored = window.get(field)
             if stored is None:
                 continue
-            records = self._records(window, field, stored)
-            for time_ms, at in records.between(first_ms, last_ms):
-                found.append((time_ms, records.value(at)))
-                if side.is_outer and records.take_alone(at):
-                    self._alone.put(MEMBER.pack(time_ms, side.is_left) + field, None)
+            for part in (field,) if stored[FLAG_AT] < TO_VALUES else parts.find(window, field, first_ms, last_ms):
+                records = self._open.get((window, part)) or self._records(window, part)
+                for time_ms, at in records.between(first_ms, last_ms):
+                    found.append((time_ms, records.value(at)))
+                    if side.is_outer and records.take_alone(at):
+                        self._alone.put(MEMBER.pack(time_ms, side.is_left) + field, None)
         return found
 
     def _add(self, side: Side, field: bytes, time_ms: int, is_alone: bool, data: bytes) -> None:
@@ -252,17 +273,21 @@ class StreamJoin(Operator):
         if stored is None:
             window.put(field, entry)
         else:
-            self._records(window, field, stored).add(entry, time_ms)
-        side.windows.set_end(start, start + self._size_ms + self._needed_ms)
+            part = field if stored[FLAG_AT] < TO_VALUES else parts.find(window, field, time_ms + 1, time_ms)[0]
+            records = self._open.get((window, part)) or self._records(window, part)
+            records.add(entry, time_ms)
+            if len(records.data) > parts.PART_BYTES:
+                self._grown[side, start, part] = field, time_ms
+        if start != side.last_start:
+            side.last_start = start
+            side.windows.set_end(start, start + self._size_ms + self._needed_ms)
         if is_alone:
             due_ms = time_ms + side.after_ms + self._window.grace_ms + 1
             self._alone.put(MEMBER.pack(time_ms, side.is_left) + field, due_ms)
 
-    def _records(self, window: Window, field: bytes, stored: bytes) -> KeyRecords:
-        """The records of a key, as the batch has changed them. `stored`: as they were before."""
-        records = self._open.get((window, field))
-        if records is None:
-            records = self._open[window, field] = KeyRecords(stored)
+    def _records(self, window: Window, field: bytes) -> KeyRecords:
+        """The records in a field that the batch has not used yet."""
+        records = self._open[window, field] = KeyRecords(window.get(field) or b"")
         return records
 
     def _store_open(self) -> None:
@@ -295,6 +320,9 @@ class StreamJoin(Operator):
                 end = start + self._size_ms + self._needed_ms
                 if end + behind_ms <= now_ms:
                     side.windows.drop(start)
+                    if start in side.divided:
+                        side.divided.remove(start)
+                        self._store_latest(side)
                 else:  # its own side is behind, and late records of the other can still meet it
                     side.windows.set_end(start, now_ms + self._needed_ms)
         return False
@@ -315,12 +343,15 @@ class StreamJoin(Operator):
         for window, fields in missing.items():
             await window.load(fields)
         for time_ms, side, window, field in places:
-            records = self._records(window, field, window.get(field) or b"")
-            for _, at in records.between(time_ms, time_ms):
-                if records.take_alone(at):
-                    key = self._key.decode(field)
-                    value = side.join(key, side.value.decode(records.value(at)), None)
-                    results.append((key, value, time_ms, (), time_ms))
+            if is_divided := parts.is_index(window.get(field)):
+                await parts.load(window, [(field, time_ms, time_ms)])
+            for part in parts.find(window, field, time_ms, time_ms) if is_divided else (field,):
+                records = self._open.get((window, part)) or self._records(window, part)
+                for _, at in records.between(time_ms, time_ms):
+                    if records.take_alone(at):
+                        key = self._key.decode(field)
+                        value = side.join(key, side.value.decode(records.value(at)), None)
+                        results.append((key, value, time_ms, (), time_ms))
         if len(due) == DUE_MAX:
             await asyncio.sleep(0)
         return bool(due)

@@ -34,11 +34,11 @@ class VersionedTable(Operator):
         records = self._counts.usable(self._name, records)
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await self._store.load(fields)
-        await self._history.load(fields)
+        await self._history.load(fields, records.times_ms)
         wanted, old = [], []
-        for field, value, time_ms in zip(fields, records.values, records.times_ms, strict=True):
+        for field, value, time_ms, now_ms in zip(fields, records.values, records.times_ms, records.now_ms, strict=True):
             data = self._value.encode(value)
-            is_latest = self._history.add(field, time_ms, data)
+            is_latest = self._history.add(field, time_ms, data, now_ms)
             wanted.append(is_latest)
             if is_latest is None:
                 self._counts.add(self._name, "late")
@@ -48,7 +48,7 @@ class VersionedTable(Operator):
             old.append(before and self._value.decode(before[TIME.size :]))
             self._store.put(field, None if data is None else TIME.pack(time_ms) + data)
             self._deleted.put(field, time_ms + self._kept_ms if data is None else None)
-        self._history.save()
+        await self._history.save()
         await self.forward(records.where(wanted)._replace(old=old))
 
     @property
@@ -59,10 +59,10 @@ class VersionedTable(Operator):
     async def advance(self, now_ms: int) -> bool:
         """Forget rows that are deleted for so long that no record can ask for them."""
         due = [field for _, field in await self._deleted.due(now_ms, DUE_MAX)]
-        await self._history.load(due)
+        await self._history.load(due, [now_ms] * len(due))
         for field in due:
-            self._history.forget_deleted(field)
-        self._history.save()
+            await self._history.forget_deleted(field)
+        await self._history.save()
         return bool(due)
 
 
@@ -75,9 +75,8 @@ class VersionedView(StoredView):
 
     async def get_many(self, records: Records) -> list[Any]:
         fields = list(map(self._encode, records.keys))
-        known = [field for field in fields if field is not None]
-        await self._store.load(known)
-        await self._history.load(known)
+        await self._store.load([field for field in fields if field is not None])
+        await self._history.load(fields, records.times_ms)
         return [
             None if field is None else self._decode(self._at(field, time_ms))
             for field, time_ms in zip(fields, records.times_ms, strict=True)

@@ -99,12 +99,12 @@ class WindowStore:
     """All windows of one operator, by their start. See `State`.
 
     key_of   returns the Redis key of a window
-    now_ms   the stream time when this process took the task; -1 if Redis has no windows
+    now_ms   the stream time when this process took the task
     """
 
     def __init__(self, storage: StateReads, key_of: Callable[[int], bytes], timers: Timers, now_ms: int) -> None:
         self._storage, self._key_of, self._timers, self._now_ms = storage, key_of, timers, now_ms
-        self._newest: float = -1 if now_ms < 0 else math.inf  # Redis has no later windows
+        self._newest: float = -1 if timers.next_ms == math.inf else math.inf  # Redis has no later windows
         self._windows: dict[int, Window] = {}
         self._used: set[int] = set()
         self._changed: set[int] = set()

@@ -34,19 +34,19 @@ def new_history() -> tuple[Store, History]:
 async def test_a_batch_that_fails_changes_no_version() -> None:
     """Whether it fails before the row is saved or after that."""
     store, rows = new_history()
-    await rows.load([b"u1"])
+    await rows.load([b"u1"], [1600])
     for time_ms in 1000, 2000:
-        rows.add(b"u1", time_ms, b"Rome")
-    rows.save()
+        rows.add(b"u1", time_ms, b"Rome", time_ms)
+    await rows.save()
     store.accept()
     for saved in True, False:
-        await rows.load([b"u1"])
-        rows.add(b"u1", 1500, b"Oslo")
+        await rows.load([b"u1"], [1600])
+        rows.add(b"u1", 1500, b"Oslo", 2000)
         assert rows.at(b"u1", 1600) == b"Oslo"
         if saved:
-            rows.save()
+            await rows.save()
         store.roll_back()
-        await rows.load([b"u1"])
+        await rows.load([b"u1"], [1600])
         assert rows.at(b"u1", 1600) == b"Rome"
 
 
@@ -56,10 +56,19 @@ async def test_decoded_rows_stay_until_they_need_too_much_memory(monkeypatch: py
     most = 0
     for number in range(500):
         field = b"u%d" % (number % 100)
-        await rows.load([field])
-        rows.add(field, number, b"%d" % number)
-        rows.save()
+        await rows.load([field], [number])
+        rows.add(field, number, b"%d" % number, number)
+        await rows.save()
         assert rows.at(field, number) == b"%d" % number
         assert rows.at(field, number - 100) == (b"%d" % (number - 100) if number >= 100 else None)
         most = max(most, sum(versions.nbytes for versions in rows._rows.values()))
     assert 10_000 < most < 22_000
+
+
+async def test_a_version_from_the_future_deletes_no_other_and_makes_none_too_old() -> None:
+    _, rows = new_history()
+    await rows.load([b"u1", b"u2"], [1000, 1000])
+    for time_ms, city in (1000, b"Rome"), (2000, b"Oslo"), (9_000_000, b"Bern"):
+        assert rows.add(b"u1", time_ms, city, min(time_ms, 2000))
+    assert rows.add(b"u2", 2001, b"Riga", 2001)
+    assert [rows.at(b"u1", time_ms) for time_ms in (1500, 2500, 9_000_000)] == [b"Rome", b"Oslo", b"Bern"]
