@@ -35,7 +35,7 @@ class VersionedTable(Operator):
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await self._store.load(fields)
         await self._history.load(fields, records.times_ms)
-        wanted, old = [], []
+        wanted, old, had_parts = [], [], self._history.has_parts
         for field, value, time_ms, now_ms in zip(fields, records.values, records.times_ms, records.now_ms, strict=True):
             data = self._value.encode(value)
             is_latest = self._history.add(field, time_ms, data, now_ms)
@@ -48,7 +48,7 @@ class VersionedTable(Operator):
             old.append(before and self._value.decode(before[TIME.size :]))
             self._store.put(field, None if data is None else TIME.pack(time_ms) + data)
             self._deleted.put(field, time_ms + self._kept_ms if data is None else None)
-        await self._history.save()
+        await self._save(had_parts)
         await self.forward(records.where(wanted)._replace(old=old))
 
     @property
@@ -60,10 +60,16 @@ class VersionedTable(Operator):
         """Forget rows that are deleted for so long that no record can ask for them."""
         due = [field for _, field in await self._deleted.due(now_ms, DUE_MAX)]
         await self._history.load(due, [now_ms] * len(due))
+        had_parts = self._history.has_parts
         for field in due:
             await self._history.forget_deleted(field)
-        await self._history.save()
+        await self._save(had_parts)
         return bool(due)
+
+    async def _save(self, had_parts: bool) -> None:
+        await self._history.save()
+        if self._history.has_parts != had_parts:
+            self._deleted.bar(not had_parts)
 
 
 class VersionedView(StoredView):

@@ -2,8 +2,6 @@
 
 store:<NAME>-history   =u1 → its versions: 12:00 Rome, 12:30 deleted, 12:40 Oslo
                        latest → the largest time that the table has seen, and how many rows have parts, if any
-
-Version 0.7 expects only the time there. So it stops before its first record while a row has parts: see parts.py.
 """
 
 from __future__ import annotations
@@ -121,6 +119,11 @@ class History:
             wanted = [(busy[field], ms + 1, ms) for field, ms in zip(fields, times_ms, strict=True) if field in busy]
             await parts.load(self._store, [*wanted, *((row, math.inf, math.inf) for row in busy.values())])
 
+    @property
+    def has_parts(self) -> bool:
+        """Whether a row has so many versions that they are divided: see parts.py."""
+        return self._divided > 0
+
     def _part(self, row: bytes, time_ms: float = math.inf) -> bytes:
         """The field with the version of a row at a time, or with its latest one."""
         return parts.find(self._store, row, time_ms + 1, time_ms)[0]
@@ -176,7 +179,7 @@ class History:
         busy = set()
         for part, (row, time_ms) in self._changed.items():
             self._store.put(part, stored := self._rows[part].join())
-            if part != row or len(stored or b"") > parts.WHOLE_BYTES:
+            if stored and (len(stored) > parts.WHOLE_BYTES or part != row):
                 self._divided += parts.divide(self._store, row, time_ms) and part == row
                 busy.add(row)
         self._changed.clear()

@@ -20,6 +20,8 @@ KNOWN_MAX = 100_000
 FIRST = 1_000
 """How many timers the first read returns. So a process that takes over a task is not delayed."""
 MISSING: Any = object()
+BAR = b"\xff needs a version after 0.7"
+NEVER: Any = math.inf
 
 
 class Timers:
@@ -49,6 +51,10 @@ class Timers:
         self._times[member] = time_ms
         if time_ms is not None:
             heapq.heappush(self._heap, (time_ms, member))
+
+    def bar(self, is_barred: bool) -> None:
+        """Make version 0.7 stop before its first record, or not any more: it cannot read the score -inf of `BAR`."""
+        self.put(BAR, NEVER if is_barred else None)
 
     @property
     def next_ms(self) -> float:
@@ -82,7 +88,7 @@ class Timers:
         Redis may still have some that were due before. These are in `_times`, and do not count.
         """
         most = self._ahead + len(self._changed) + len(self._sent) + len(self._undo)
-        first = str(self._horizon[0])  # a time, or -inf
+        first = str(max(self._horizon[0], -(1 << 64)))  # after `BAR`
         words = await self._storage.call(
             self._key, "ZRANGEBYSCORE", self._key, first, "+inf", "WITHSCORES", "LIMIT", 0, most
         )
@@ -113,7 +119,7 @@ class Timers:
         self._undo.clear()
 
     def save(self, changes: Changes) -> None:
-        times = [(self._times[member], member) for member in self._changed]
+        times = [(b"-inf" if (ms := self._times[member]) is NEVER else ms, member) for member in self._changed]
         if kept := [word for pair in times if pair[0] is not None for word in pair]:
             changes.add("ZADD", self._key, kept, step=2)  # type: ignore[arg-type]
         if deleted := [member for time_ms, member in times if time_ms is None]:

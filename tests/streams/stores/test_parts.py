@@ -148,6 +148,14 @@ async def test_a_history_has_the_results_of_plain_python(
     versions: dict[str, dict[int, Any]] = {"a": {}, "b": {}, "z": {}}
     await driver.start()
     task = driver._tasks["left"]
+
+    async def is_barred() -> bool:
+        """Whether the last release stops, because it cannot read a time."""
+        key = task.keys.timers("left")
+        return b"-inf" in await engine.storage.call(
+            key, "ZRANGEBYSCORE", key, "-inf", "+inf", "WITHSCORES", "LIMIT", 0, 9
+        )
+
     for topic, batch in draw(chance):
         wanted: list[Output] = []
         for key, value, time_ms in batch:
@@ -164,10 +172,13 @@ async def test_a_history_has_the_results_of_plain_python(
         found = await driver.send(topic, batch)  # also those of a batch that has failed
         assert list({str(each): each for each in found}.values()) == wanted
         await disturb(driver, chance)
-        most = max(most, len(await stored(engine, task, "left-history")))
+        rows = await stored(engine, task, "left-history")
+        most = max(most, len(rows))
+        assert await is_barred() == any(not field.startswith((b"=a", b"=b", b"latest")) for field in rows)
     await driver.send("left", [("a", 1, 9000), *(("b", 1, 9000 + ms) for ms in range(30)), ("b", None, 9030)])
     await driver.send("left", [("z", 1, 10_000)])
     await driver.commit()
+    assert not await is_barred()
     rest = await stored(engine, task, "left-history")
     assert (most > 10, rest.keys(), rest[b"latest"]) == (True, {b"=a", b"=z", b"latest"}, TIME.pack(10_000))
 

@@ -1,4 +1,4 @@
-"""A record whose time is after the stream time closes and deletes nothing. For joins, see stores/test_parts.py."""
+"""Sessions and sliding windows: what the comparison with Kafka Streams in test_stream_model.py leaves out."""
 
 from __future__ import annotations
 
@@ -19,18 +19,11 @@ from tests.support.streams import with_own_times
         (sliding("10ms"), {(90, 100): 1, (95, 105): 2, (101, 111): 1, (490, 500): 1}),
     ],
 )
-async def test_windows_stay_open(app: RedBroker, engine: Engine, windows: Any, counts: Any) -> None:
+async def test_a_record_from_the_future_closes_no_window(
+    app: RedBroker, engine: Engine, windows: Any, counts: Any
+) -> None:
     driver = Driver(engine, app, with_own_times(app.stream("in")).group_by_key().windowed_by(windows).final().count())
     await driver.start()
     assert await driver.send("in", [("a", [1, 100], 100), ("a", [2, 500], 100)]) == []
     found = await driver.send("in", [("a", [3, 105], 105)]) + await driver.send("in", [("z", [4, 900], 900)])
     assert [((key.start_ms, key.end_ms), count) for key, count, _ in found] == list(counts.items())
-
-
-async def test_records_still_wait_for_their_rows(app: RedBroker, engine: Engine) -> None:
-    stream, table = with_own_times(app.stream("in")), app.table("rows", history="1s")
-    driver = Driver(engine, app, stream.join(table, lambda one, row: [one, row], grace="10ms"))
-    await driver.start()
-    assert await driver.send("in", [("a", [1, 100], 100), ("a", [2, 500], 100)]) == []
-    assert await driver.send("rows", [("a", "old", 99), ("a", "new", 400)]) == [("a", [1, "old"], 100)]
-    assert await driver.send("rows", [("a", "last", 600)]) == [("a", [2, "new"], 500)]
