@@ -15,12 +15,17 @@ if TYPE_CHECKING:
 
 
 async def reset_application(cluster: OverRedis, name: str, to: Position) -> dict[str, list[int]]:
-    """Let an application without members begin anew at a position. Returns its first offsets in each topic."""
-    before, after = await described(cluster.engine, name), Application(id=name)
+    """Let an application without members begin anew at a position. Returns its first offsets in each topic.
+
+    Tables begin at their start: a row that has not changed since is still needed.
+    """
+    before = await described(cluster.engine, name)
+    after = Application(id=name, tables=before.tables)
     sources = {topic for part in before.parts for topic in {*part.topics} - {*part.internal}} | before.starts.keys()
     for each in sorted(sources):
         if topic := cluster.topics().get(each):
-            after.starts[each] = list((await resolve(cluster, topic, to, range(topic.partitions))).values())
+            position = Position.parse("start") if each in before.tables else to
+            after.starts[each] = list((await resolve(cluster, topic, position, range(topic.partitions))).values())
     await _delete_state(cluster, before, "reset stream application")
     await applications_of(cluster.engine).change(name, lambda _: after.model_dump_json().encode())
     return after.starts

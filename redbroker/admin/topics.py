@@ -152,7 +152,8 @@ async def add_partitions(cluster: Cluster, name: str, to: int, *, dry_run: bool 
         if has_state:
             raise RefusedError(
                 f"the stream application {reader} has state for the partitions of {name}, and keys would move to"
-                f" others; fix: redbroker streams reset {reader}, or streams delete {reader}"
+                f" others; fix: redbroker streams reset {reader}, or streams delete {reader}. Old records stay where"
+                " they are, so an app that reads them again needs .repartition()"
             )
     await cluster.add_partitions(name, to, validate_only=dry_run)
     return before

@@ -102,12 +102,17 @@ def reset(
 ) -> None:
     """Delete the state of an application, so that it begins anew. Stop its processes first.
 
-    This deletes its stores, its internal topics and its offsets. Records that it has sent stay.
+    This deletes its stores, its internal topics and its offsets. Records that it has sent stay. Tables are always read
+    from their start.
     """
     from redbroker.admin.streams import reset_application
 
     position, settings = Position.parse(to), settings_for(storage)
     note(position.note)
+    if position != Position.parse("start"):
+        note(
+            "app.table and app.global_table are read from their start; other state gets only the records from there on"
+        )
     if confirm(f"{_deletion(settings, name)}, and continue at {to}", yes=yes, dry_run=dry_run):
         starts = over_redis(settings, lambda cluster: reset_application(cluster, name, position))
         print_result(output, f"deleted the state of {printable(name)}", {"reset": name, "starts": starts})

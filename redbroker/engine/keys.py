@@ -119,7 +119,8 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
     task         hash     epoch      grows with each owner           owner      <client id>@<host>:<process>
                           commit     number of the last commit       time       stream time
                           producer   producer id of the outputs
-                          seen       largest time of a record
+                          seen       largest time of a record        cause      "<time> <the record that has it>"
+                          partitioner              which explains its keys, see streams/tasks/partitioners.py
                           in <topic>               next offset to read
                           epoch <topic>            leader epoch of the record before
                           order <topic>            which records after it are done, see streams/tasks/sorted_input.py

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
+from collections.abc import Hashable
 from typing import TYPE_CHECKING
 
 import orjson
+
+from redbroker.base.folded_log import FoldedLog
 
 if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import Changes
     from redbroker.streams.records import Records
 
+
+log = logging.getLogger(__name__)
 
 COMMITS = "", "commits"
 DROPPED = "late", "skipped", "dead"
@@ -37,6 +43,8 @@ class Counts:
         self._batch: Counter[tuple[str, str]] = Counter()
         self._dropped: Counter[tuple[str, str]] = Counter()  # by all owners of the task
         self._key, self._has_changed = b"", False
+        self._warnings: dict[Hashable, tuple[str, tuple[object, ...]]] = {}  # of the batch
+        self._log = FoldedLog(log)
 
     def begin(self, key: bytes, dropped: bytes | None) -> None:
         """Continue after the last commit. `key` is that of the task."""
@@ -45,6 +53,10 @@ class Counts:
     def add(self, operation: str, event: str, number: int = 1) -> None:
         """Count records."""
         self._batch[operation, event] += number
+
+    def warn(self, kind: Hashable, message: str, *arguments: object) -> None:
+        """Log a warning when the batch has succeeded. Those of one kind are folded."""
+        self._warnings.setdefault(kind, (message, arguments))
 
     def usable(self, operation: str, records: Records, *, keys: bool = True, values: bool = False) -> Records:
         """The records that have a key and a value, as far as the operation needs them. The others are skipped."""
@@ -64,10 +76,13 @@ class Counts:
                 if count and name[1] in DROPPED:
                     self._dropped[name] += count
                     self._has_changed = True
-            self._batch.clear()
+            for kind, (message, arguments) in self._warnings.items():
+                self._log.add(kind, logging.WARNING, message, *arguments)
+            self.roll_back()
 
     def roll_back(self) -> None:
         self._batch.clear()
+        self._warnings.clear()
 
     def save(self, changes: Changes) -> None:
         if self._has_changed:

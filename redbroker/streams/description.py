@@ -96,12 +96,14 @@ class Application(Described):
     """A stream application. `str()` returns its graph as text.
 
     starts      where tasks without a position begin to read: the offsets of each partition, by topic. A reset sets them
+    tables      the topics that it reads only as tables: from their start, wherever a reset puts the others
     is_sorted   whether the process that started last sorts internal topics. Earlier versions remove this field
     """
 
     id: str = ""
     parts: list[SubtopologyDescription] = []
     starts: dict[str, list[int]] = {}
+    tables: list[str] = []
     is_sorted: bool = False
 
     def part_of(self, store: str) -> SubtopologyDescription | None:

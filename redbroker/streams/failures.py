@@ -22,9 +22,8 @@ class DeadLetter(NamedTuple):
 class Failures:
     """Decides about failed records. This one raises their errors."""
 
-    def latest_ms(self) -> int:
-        """The largest timestamp that a record may have now."""
-        return 1 << 62
+    after_max_ms = 1 << 62
+    """A record fails if its time is further in the future."""
 
     def handle(self, source: Source, record: ConsumerRecord, error: Exception) -> DeadLetter | None:
         """The dead letter for a failed record; None to skip it. Raises if the app must stop."""

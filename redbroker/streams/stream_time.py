@@ -21,7 +21,10 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.base.types import record_name
+
 if TYPE_CHECKING:
+    from redbroker.base.types import ConsumerRecord
     from redbroker.streams.records import Headers
 
 
@@ -55,6 +58,7 @@ class StreamTime:
     seen_ms    the largest time of a record, of this task or of one upstream
     limit_ms   all records before this time have arrived, as far as the tasks upstream know. Infinite without them
     held_ms    the earliest own time of the records that wait behind a later one. Nothing after it is due before them
+    causes     what has moved the time of this task, or of those upstream, to where it is: by that time
     """
 
     def __init__(self, fields: Mapping[str, bytes], *, internal: bool) -> None:
@@ -66,12 +70,23 @@ class StreamTime:
         self._arrived_ms = self._seen_at_ms = 0  # the clock at the last records, and when `seen_ms` was right
         self.sent_ms = -1  # the largest stream time of a task upstream
         self._next: Limit | None = None
+        self.causes = read_cause(fields.get("cause"))
+        self._batch: tuple[Sequence[int], Sequence[ConsumerRecord]] = (), ()
 
-    def of_records(self, times_ms: Sequence[int]) -> list[int]:
+    def of_records(self, times_ms: Sequence[int], records: Sequence[ConsumerRecord] = ()) -> list[int]:
         """The stream time at each record of a topic."""
+        if self.seen_ms not in self.causes:
+            self.causes = {self.seen_ms: self.cause(self.seen_ms)}
         now_ms = list(accumulate(times_ms, max, initial=self.seen_ms))[1:]
-        self.seen_ms = now_ms[-1]
+        self.seen_ms, self._batch = now_ms[-1], (times_ms, records)
         return now_ms
+
+    def cause(self, now_ms: int) -> str:
+        """What has moved the stream time to where it is, or was in the last batch. Empty if that is unknown."""
+        times_ms, records = self._batch
+        if now_ms in self.causes or not records or now_ms not in times_ms:
+            return self.causes.get(now_ms, "")
+        return record_name(*records[times_ms.index(now_ms)][:3])
 
     def of_internal_records(self, times_ms: Sequence[int], headers: Sequence[Headers]) -> list[int]:
         """The stream time at each record of an internal topic, in the task that first read it.
@@ -107,7 +122,7 @@ class StreamTime:
     def go_on(self, clock_ms: int) -> None:
         """All inputs are idle: the stream time has gone on with the clock."""
         self.seen_ms += clock_ms - self._seen_at_ms
-        self._seen_at_ms = clock_ms
+        self._seen_at_ms, self.causes = clock_ms, {self.seen_ms: "the clock, because of idle="}
 
     # --- tasks upstream ------------------------------------------------------------------------------------------
 
@@ -148,6 +163,12 @@ class StreamTime:
         self.seen_ms = max(self.seen_ms, int(min(self.sent_ms, self.limit_ms, first_ms)))
         self.now_ms = max(self.now_ms, self.due_at(int(min(self.seen_ms, first_ms))))
         return self.now_ms
+
+
+def read_cause(stored: bytes | None) -> dict[int, str]:
+    """The field `cause` of a task: a time, and what has moved the stream time there."""
+    time_ms, _, cause = (stored or b"").decode().partition(" ")
+    return {int(time_ms): cause} if cause else {}
 
 
 def own_ms(time_ms: int, headers: Headers) -> int:

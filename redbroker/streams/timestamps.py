@@ -17,6 +17,14 @@ def in_ms_since_1970(times: Sequence[Any]) -> list[int]:
         return list(map(_in_ms, times))
 
 
+def time_text(time_ms: int) -> str:
+    """`2026-03-02T12:00:00.000Z`; the number itself if no calendar has it."""
+    try:
+        return (EPOCH + time_ms * MS).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    except OverflowError:
+        return str(time_ms)
+
+
 def _in_ms(time: Any) -> int:
     if isinstance(time, datetime) and time.tzinfo is not None:
         return (time - EPOCH) // MS

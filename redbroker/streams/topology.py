@@ -95,6 +95,7 @@ class Source:
     on_failure: OnFailure = "raise"
     dlq: str | None = None
     is_global: bool = False
+    is_read_twice: bool = False  # as a stream and as a table
 
     def read_again(self, is_table: bool, is_global: bool, **options: Any) -> None:
         """Let the app use the same records twice, as a stream and as a table. Raises if that is not possible."""
@@ -106,6 +107,7 @@ class Source:
         for name, value in options.items():
             if value is not None and value != getattr(self, name):
                 raise wrong(f"{self.topic} is read twice. Fix: pass {name}= where it is read first")
+        self.is_read_twice |= is_table != self.is_table
         self.is_table |= is_table
 
 
@@ -128,6 +130,14 @@ class Subtopology:
             elif node.operation == "join" or (node.format is not None and node.format.window):
                 return True
         return False
+
+    def needs_keys(self, source: Source) -> bool:
+        """Whether the records of a source reach state: then all records of a key must be in one partition."""
+        reached = {source.node}
+        for node in self.nodes:
+            if not reached.isdisjoint(node.parents):
+                reached.add(node)
+        return any(node.stores or node.operation == "table_lookup" for node in reached)
 
     def is_one_by_one(self, source: Source) -> bool:
         """Whether each record of a source must have all its effects before the next one.

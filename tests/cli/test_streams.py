@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 
+import pytest
+
 from redbroker import Connection, RedBroker
 from tests.support.command import as_json, command, failure, own_process
 from tests.support.notes import noted
@@ -78,6 +80,29 @@ def test_an_application_is_shown_and_reset(storage: Server) -> None:
     assert noted(storage)[-1] == "delete stream application shop"
     assert "no stream applications yet" in command("streams", "list").out
     assert "there is no stream application shop; `redbroker streams list`" in command("streams", "describe", "shop").err
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_a_reset_reads_tables_from_their_start(storage: Server, is_known: bool) -> None:
+    async def joined(rows: list[tuple[str, str]]) -> list[str]:
+        app, found = RedBroker(storage.unix_url, application_id="shop"), []
+        users, cities = app.table("users", partitions=1), app.global_table("cities", partitions=1)
+        app.stream("orders", partitions=1).join(users, lambda order, _: order).join(
+            cities, lambda order, _: order
+        ).peek(found.append)
+        async with app:
+            for topic, value in rows:
+                await app.send(topic, value, key="k")
+                await until_settled(app)
+        return found
+
+    assert asyncio.run(joined([("users", "ann"), ("cities", "Rome"), ("orders", "a")])) == ["a"]
+    if not is_known:  # as version 0.7 describes it
+        stored = storage.command("HGET", "rb:{meta}:streams", "shop")
+        storage.command("HSET", "rb:{meta}:streams", "shop", stored.replace(b'"tables":["cities","users"],', b""))
+    starts = as_json("streams", "reset", "shop", "--yes", "--to", "end")["starts"]
+    assert starts == {"orders": [1], "users": [0 if is_known else 1], "cities": [0 if is_known else 1]}
+    assert asyncio.run(joined([("orders", "b")])) == ["b"]
 
 
 def test_an_application_of_a_later_version_hides_no_other(storage: Server) -> None:

@@ -57,12 +57,8 @@ class StreamFailures(Failures):
 
     def __init__(self, topology: Topology, application_id: str, clock: Clock, after_max_ms: int) -> None:
         self._topology, self._application_id = topology, application_id
-        self._clock, self._after_max_ms = clock, after_max_ms
+        self._clock, self.after_max_ms = clock, after_max_ms
         self._tracebacks = LoggedTracebacks()
-
-    def latest_ms(self) -> int:
-        """The current time, and what `timestamp_after_max_ms` adds."""
-        return self._clock.now_ms() + self._after_max_ms
 
     def handle(self, source: Source, record: ConsumerRecord, error: Exception) -> DeadLetter | None:
         """Decide about a failed record. If it came from several sources, the strictest one decides."""

@@ -275,8 +275,11 @@ class StreamRunner(Runner, RebalanceListener):
             for task in tasks for topic, position in task.commits.positions.items()
         }  # fmt: skip
         if offsets:
-            with contextlib.suppress(KafkaError):
+            try:
                 await self.consumer.commit(offsets, timeout_ms=COMMIT_TIMEOUT_MS)
+            except KafkaError:  # producers may have failed, too, and still have records: the input is not idle
+                for task in self.tasks.values():
+                    task.time.arrived(self._clock.now_ms())
 
     # --- tasks ---------------------------------------------------------------------------------------------------
 
@@ -337,6 +340,11 @@ class StreamRunner(Runner, RebalanceListener):
             elif topic in self._topology.stored.starts:
                 starts = self._topology.stored.starts[topic]
                 await consumer.seek(at, starts[partition] if partition < len(starts) else 0)
+                if self._topology.sources[topic].is_read_twice and any(starts[partition : partition + 1]):
+                    log.warning(
+                        "%s:%d is a stream and a table, and begins at offset %d after a reset. The table lacks earlier"
+                        " rows. Fix: reset the app to the start.", topic, partition, starts[partition],
+                    )  # fmt: skip
             else:
                 await consumer.seek_to_default(at)
                 if consumer.config.auto_offset_reset != "earliest":

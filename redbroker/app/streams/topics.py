@@ -44,11 +44,13 @@ async def prepare(engine: Engine, application_id: str, topology: Topology) -> No
                 " of the streams, so that it gets as many as the other"
             )
     now = topology.describe(application_id, sizes)
+    tables = sorted(name for name, each in topology.sources.items() if each.is_table and not each.is_read_twice)
 
     def change(stored: bytes | None) -> bytes:
         before = None if stored is None else read_application(application_id, stored)
         topology.names, topology.stored = adopt(before, now.model_copy(deep=True))
-        topology.stored.is_sorted = True
+        topology.stored.is_sorted, topology.stored.tables = True, tables
+        topology.stored.starts |= {name: [] for name in tables if name in topology.stored.starts}
         return topology.stored.model_dump_json().encode()
 
     applications = Applications(engine.storage, engine.durability, engine.settings.key_prefix)

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.functions import CONSTANT
 from redbroker.streams.operator import Operator
+from redbroker.streams.operators.late import count_late
 from redbroker.streams.records import Records
 from redbroker.streams.stores import parts
 from redbroker.streams.stores.parts import ENTRY, FLAG_AT, TO_VALUES
@@ -164,7 +165,7 @@ class StreamJoin(Operator):
         fields: list[Any] = list(map(self._key.encode, records.keys))
         sides = list(islice(sides, len(fields)))
         await self._load(sides, fields, records.times_ms)
-        results: list[Row] = []
+        results, late = list["Row"](), list["Row"]()
         skipped, expect, pause = 0, self._task.batch.expect, DUE_MAX
         for this, field, key, value, time_ms, headers, now_ms in zip(
             sides, fields, records.keys, records.values, records.times_ms, records.headers, records.now_ms, strict=False
@@ -181,6 +182,8 @@ class StreamJoin(Operator):
                 continue
             other = self._right if this.is_left else self._left
             first_ms, last_ms = time_ms - this.before_ms, time_ms + this.after_ms
+            if first_ms < other.latest_ms - self._kept_ms or time_ms < this.latest_ms - self._kept_ms:
+                late.append((key, value, time_ms, headers, now_ms))  # partners are forgotten, or will not find it
             found = self._partners(other, field, max(first_ms, other.latest_ms - self._kept_ms + 1), last_ms)
             if found:
                 expect(self._name, len(found))
@@ -208,6 +211,8 @@ class StreamJoin(Operator):
             self._store_latest(side)
         if skipped:
             self._task.counts.add(self._name, "skipped", skipped)
+        if late:
+            count_late(self._task, self._name, Records.of(late), [True] * len(late))
         await self.forward(Records.of(results))
 
     # --- stored records ------------------------------------------------------------------------------------------

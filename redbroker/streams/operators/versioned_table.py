@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.operator import Operator
+from redbroker.streams.operators.late import count_late
 from redbroker.streams.records import Records
 from redbroker.streams.stores.store import TIME
 from redbroker.streams.stores.view import StoredView
@@ -26,7 +27,7 @@ class VersionedTable(Operator):
 
     def __init__(self, task: TaskContext, store: str, key: Serde, value: Serde, kept_ms: int) -> None:
         super().__init__()
-        self._counts, self._name, self._kept_ms = task.counts, store, kept_ms
+        self._task, self._counts, self._name, self._kept_ms = task, task.counts, store, kept_ms
         self._store, self._deleted, self._key, self._value = task.store(store), task.timers(store), key, value
         self._history = task.history(store, kept_ms)
 
@@ -40,8 +41,6 @@ class VersionedTable(Operator):
             data = self._value.encode(value)
             is_latest = self._history.add(field, time_ms, data, now_ms)
             wanted.append(is_latest)
-            if is_latest is None:
-                self._counts.add(self._name, "late")
             if not is_latest:
                 continue
             before = self._store.get(field)
@@ -49,6 +48,7 @@ class VersionedTable(Operator):
             self._store.put(field, None if data is None else TIME.pack(time_ms) + data)
             self._deleted.put(field, time_ms + self._kept_ms if data is None else None)
         await self._save(had_parts)
+        count_late(self._task, self._name, records, [each is None for each in wanted])
         await self.forward(records.where(wanted)._replace(old=old))
 
     @property

@@ -90,6 +90,8 @@ class Commits:
             state.save(changes)
         self.time_ms = time.now_ms
         fields: list[Any] = ["time", time.now_ms, "seen", time.seen_ms]
+        if cause := time.cause(time.seen_ms):
+            fields += "cause", f"{time.seen_ms} {cause}"
         for topic, (offset, epoch) in positions.items():
             fields += f"in {topic}", offset, f"epoch {topic}", epoch
         for topic, order in orders.items():

@@ -17,6 +17,7 @@ from redbroker.wire.schema_ids import with_id
 
 if TYPE_CHECKING:
     from redbroker.streams.stream_time import StreamTime
+    from redbroker.streams.tasks.clocks import Clocks
     from redbroker.streams.tasks.inputs import Input, Run
 
 
@@ -28,11 +29,10 @@ async def load_schemas(runs: Sequence[Run]) -> None:
                 await serde.schema.load(records)
 
 
-def decoded(runs: Sequence[Run], time: StreamTime, latest_ms: int, order: Sequence[Input] = ()) -> Records:
+def decoded(runs: Sequence[Run], time: StreamTime, clocks: Clocks, order: Sequence[Input] = ()) -> Records:
     """The records of some topics. Raises if one of them is wrong.
 
-    latest_ms   the largest timestamp that a record may have
-    order       the topic of each record, if there are several runs: see `Interleaved`
+    order   the topic of each record, if there are several runs: see `Interleaved`
     """
     keys: list[Any] = []
     values: list[Any] = []
@@ -57,17 +57,20 @@ def decoded(runs: Sequence[Run], time: StreamTime, latest_ms: int, order: Sequen
         keys += _decode("key", source.key.decode, raw_keys)
         values += some_values
         headers += some_headers
-    check_times(times_ms, latest_ms)
-    kinds = [(runs[0][0].source.internal, len(keys))]
+    clocks.check(times_ms)
+    kinds, read = [(runs[0][0].source.internal, len(keys))], runs[0][1]
     if len(runs) > 1:  # from here on, the columns are in the order of time, and not in that of `runs`
         places = _places(runs, order)
-        columns: list[list[Any]] = [keys, values, times_ms, headers]
-        keys, values, times_ms, headers = ([each[at] for at in places] for each in columns)
+        columns: list[list[Any]] = [keys, values, times_ms, headers, [one for _, some in runs for one in some]]
+        keys, values, times_ms, headers, read = ([each[at] for at in places] for each in columns)
         kinds = [(kind, len(list(some))) for kind, some in groupby(each.source.internal for each in order)]
     now_ms: list[int] = []
     for is_internal, count in kinds:
         at = slice(len(now_ms), len(now_ms) + count)
-        now_ms += time.of_internal_records(times_ms[at], headers[at]) if is_internal else time.of_records(times_ms[at])
+        if is_internal:
+            now_ms += time.of_internal_records(times_ms[at], headers[at])
+        else:
+            now_ms += time.of_records(clocks.moves(runs, read[at], times_ms[at], time.seen_ms), read[at])
     return Records(keys, values, times_ms, without_time(headers), now_ms)
 
 
@@ -88,17 +91,3 @@ def _decode(part: str, decode: Callable[[bytes | None], Any], data: Sequence[byt
         raise ValueError(
             f"its {part} is not text: {error}. Fix: correct the record, or declare {part}=bytes for the topic"
         ) from None
-
-
-def check_times(times_ms: Sequence[int], latest_ms: int) -> None:
-    """Raise ValueError if a record has no time, or a wrong one. It would make all later records late."""
-    if min(times_ms) < 0:
-        raise ValueError(
-            f"its timestamp is {min(times_ms)}. Fix: send records with a timestamp, or return it from the value:"
-            " stream(…, timestamp=…)"
-        )
-    if max(times_ms) > latest_ms:
-        raise ValueError(
-            f"its timestamp {max(times_ms)} is too far in the future, and would make all later records late. Fix:"
-            " correct the clock of the producer, or raise timestamp_after_max_ms"
-        )

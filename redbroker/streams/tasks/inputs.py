@@ -105,6 +105,10 @@ class Input:
         """Add records that were read."""
         self._records.extend(records)
 
+    def peek(self, most: int) -> list[ConsumerRecord]:
+        """The next records, which stay here."""
+        return list(islice(self._records, most))
+
     def ends_at(self, log_end: int) -> None:
         """The log has no records from this offset on, also none beyond its high watermark. A failover can lose some."""
 

@@ -38,10 +38,12 @@ from redbroker.streams.stores.store import Store
 from redbroker.streams.stores.timers import Timers
 from redbroker.streams.stores.window_store import WindowStore
 from redbroker.streams.stream_time import StreamTime
+from redbroker.streams.tasks.clocks import Clocks
 from redbroker.streams.tasks.commits import Commits, Position
 from redbroker.streams.tasks.decoding import decoded, load_schemas
 from redbroker.streams.tasks.due import DueOneByOne
 from redbroker.streams.tasks.inputs import LIVE_MS, Input, Inputs, Interleaved, Run
+from redbroker.streams.tasks.partitioners import Partitioners
 from redbroker.streams.tasks.pipeline import Pipeline
 from redbroker.streams.tasks.sorted_input import SortedInput
 
@@ -208,6 +210,12 @@ class Task:
         self.inputs, self._read_to = Inputs(inputs, at_end, self.time, self._clock.now_ms), read_to
         tasks = max(found.partitions for each in starts if (found := self.engine.topics.get(each)) is not None)
         self.ahead = Ahead(self._pipeline.sinks.keys(), tasks)
+        reached = [found.partitions for each in self._pipeline.sinks if (found := self.engine.topics.get(each))]
+        self._clocks = Clocks(
+            self._clock.now_ms, self._failures.after_max_ms, self.counts, is_shared=max(reached, default=1) > 1
+        )
+        self._partitioners = Partitioners(self.subtopology, tasks, self.keys.task, fields.get("partitioner"))
+        self._states[b"partitioner"] = self._partitioners
         self.time.arrived(self._clock.now_ms())
         return starts
 
@@ -241,6 +249,7 @@ class Task:
         """Add records that were read. Returns False if the task has enough for now."""
         source = self.inputs.by_topic[topic]
         source.add(records)
+        self._partitioners.check(records)
         if source.source.awaited:  # in the order of time, the last record can have an epoch that ends before the offset
             self._epochs[topic] = records[-1].leader_epoch
         self._nbytes[topic] = self._nbytes.get(topic, 0) + sum(map(len, filter(None, map(VALUE, records))))
@@ -342,7 +351,23 @@ class Task:
                 each.cancel()
         self._busy = True
         if not self._arrived.is_set() and self._wake_ms == go_on_ms:
-            self.time.go_on(self._clock.now_ms())
+            clock_ms = self._clock.now_ms()
+            if not await self._is_idle():
+                self.time.arrived(self._clock.now_ms())
+            elif clock_ms >= self.time.due_ms(self._pipeline.next_ms, self._pipeline.idle_ms):  # nothing has arrived
+                self.time.go_on(clock_ms)
+
+    async def _is_idle(self) -> bool:
+        """Whether producers can write, and all that they have written is processed. Not to hear of them is no proof."""
+        began_ms = self._clock.now_ms()
+        await self._store()
+        await self.commits.until_stored()
+        topics = [topic for name in self.inputs.by_topic if (topic := self.engine.topics.get(name))]
+        found = await self.engine.log.bounds([(topic, self.partition) for topic in topics])
+        for topic, bounds in zip(topics, found, strict=True):
+            if isinstance(bounds, KafkaError) or bounds.log_end_offset > max(0, self._read_to(topic.name)):
+                return False
+        return self._clock.now_ms() - began_ms < LIVE_MS and (not self.awaited or self.inputs.live_until_ms >= 0)
 
     async def _wait_for_others(self) -> None:
         """Wait a moment. Before, report how far this task is: others may wait for it."""
@@ -443,7 +468,7 @@ class Task:
             for each in records:
                 if error := self._broken.get((each.topic, each.offset)):
                     raise error
-        batch = decoded(runs, self.time, self._failures.latest_ms(), order)
+        batch = decoded(runs, self.time, self._clocks, order)
         self._record_ms = batch.now_ms[-1]
         for source, records in runs:
             self.counts.add(source.source.node.name, "records", len(records))

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.keys import TaskKeys
-from redbroker.streams.stream_time import Limit
+from redbroker.streams.stream_time import Limit, read_cause
 from redbroker.streams.tasks.inputs import LIVE_MS
 
 if TYPE_CHECKING:
@@ -45,12 +45,14 @@ class Reached:
     working       the same without those that can only get more through a circle of topics, as in a foreign-key join
     fastest_ms    the largest stream time of all
     caught_up_s   all of them have sent the results of what their topics had at this time
+    causes        see `StreamTime`
     """
 
     behind: dict[int, int] = field(default_factory=dict)
     working: dict[int, int] = field(default_factory=dict)
     fastest_ms: int = -1
     caught_up_s: float = math.inf
+    causes: dict[int, str] = field(default_factory=dict)
 
     def slowest_ms(self) -> float:
         """The smallest time of those that have more to process; infinite if there is none."""
@@ -145,6 +147,8 @@ class Upstream:
             senders, sent = [reached[topic] for topic in task.awaited], dict(zip(task.awaited, ends, strict=False))
             slowest_ms = min(each.slowest_ms() for each in senders)
             caught_up_s = min(each.caught_up_s for each in senders)
+            own = {task.time.seen_ms: cause} if (cause := task.time.cause(task.time.seen_ms)) else {}
+            task.time.causes = own | {time_ms: name for each in senders for time_ms, name in each.causes.items()}
             task.inputs.live_until_ms = live_until_ms if began_s - caught_up_s <= 2 * LIVE_MS / 1000 else -1
             if caught_up_s >= task.inputs.mark[0]:
                 slowest_ms, task.inputs.mark = max(slowest_ms, task.inputs.mark[1] + 1), (began_s, latest_ms)
@@ -169,7 +173,7 @@ class Upstream:
         tasks = [
             TaskKeys(self._engine.settings.key_prefix, self._application_id, sender.name, number) for number in numbers
         ]
-        names, replies = [f"sent {topic}", "commit", "delivered", *(f"in {each}" for each in topics)], []
+        names, replies = [f"sent {topic}", "cause", "commit", "delivered", *(f"in {each}" for each in topics)], []
         asked_s = min([self._now_s(), *(each.caught_up_s for each in before)])
         for task in tasks:
             replies.append(storage.call(task.task, "HMGET", task.task, *names))
@@ -180,7 +184,8 @@ class Upstream:
         found, is_done = Reached(), not any(each.behind for each in before)
         gets_more = any(reached[each.topic].behind for each in sender.sources if each.awaited)
         for number, task in enumerate(tasks):
-            (sent, commit, delivered, *stored), waiting = answers[2 * number : 2 * number + 2]
+            (sent, cause, commit, delivered, *stored), waiting = answers[2 * number : 2 * number + 2]
+            found.causes |= read_cause(cause)
             sent_ms, offsets = int(sent or -1), [int(offset or 0) for offset in stored]
             until = ends[number * len(topics) : (number + 1) * len(topics)]
             if waiting or gets_more or not all(map(ge, offsets, until)):

@@ -1,0 +1,102 @@
+"""Records from a clock that is ahead. They would move the stream time, and so make the records of others late.
+
+    written   12:00   12:00   12:01        The second record counts in its own window, and a warning names it.
+    time      12:00   12:59   12:01
+    moves to  12:00   12:00   12:01
+
+The log does not store when a record was written. But that was not after now, nor long after the timestamps of the
+records behind it. And if the time is in the value, the record's own timestamp says it. A replay knows these two, too.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from operator import attrgetter
+from statistics import median_high
+from typing import TYPE_CHECKING
+
+from redbroker.base.types import record_name
+from redbroker.streams.timestamps import time_text
+
+if TYPE_CHECKING:
+    from redbroker.base.types import ConsumerRecord
+    from redbroker.streams.counts import Counts
+    from redbroker.streams.tasks.inputs import Run
+
+
+AHEAD_MS = 600_000
+"""A record that is further ahead of both the stream time and the moment when it was written has a wrong time."""
+NOTED_MS = 60_000
+"""A warning also names a record that moves the stream time further beyond the clock."""
+AFTER_MAX_MS = 3_600_000
+"""The default of `timestamp_after_max_ms`. An app that allows more expects records from the future."""
+WITNESSES = 9
+"""So many records behind one say when it was written."""
+
+
+class Clocks:
+    """Decides for one task how far the records of the application's topics move its stream time.
+
+    is_shared   its time reaches several partitions, through an internal topic. Otherwise each record moves it, as in
+                Kafka Streams
+    """
+
+    def __init__(self, now_ms: Callable[[], int], after_max_ms: int, counts: Counts, *, is_shared: bool) -> None:
+        self._now_ms, self._after_max_ms, self._counts = now_ms, after_max_ms, counts
+        self._expects_future, self._is_shared = after_max_ms > AFTER_MAX_MS, is_shared
+
+    def check(self, times_ms: Sequence[int]) -> None:
+        """Raise ValueError if a record has no time, or one that is still far in the future."""
+        if min(times_ms) < 0:
+            raise ValueError(
+                f"its timestamp is {min(times_ms)}. Fix: send records with a timestamp, or return it from the value:"
+                " stream(…, timestamp=…)"
+            )
+        self._check(max(times_ms), self._now_ms())
+
+    def moves(
+        self, runs: Sequence[Run], records: Sequence[ConsumerRecord], times_ms: Sequence[int], seen_ms: int
+    ) -> Sequence[int]:
+        """The time to which some records of `runs` move the stream time. Raises ValueError as `check` did live."""
+        jump_ms, noted_ms = min(AHEAD_MS, self._after_max_ms), self._now_ms() + NOTED_MS
+        if max(times_ms) <= min(seen_ms + jump_ms, noted_ms):
+            return times_ms
+        moves = list(times_ms)
+        for place, time_ms in enumerate(times_ms):
+            if time_ms > seen_ms:
+                if time_ms > seen_ms + jump_ms or time_ms > noted_ms:
+                    run = next(each for each in runs if each[0].source.topic == records[place].topic)
+                    moves[place] = self._move(run, records[place], time_ms, seen_ms)
+                seen_ms = max(seen_ms, moves[place])
+        return moves
+
+    def _move(self, run: Run, record: ConsumerRecord, time_ms: int, seen_ms: int) -> int:
+        """The time to which a record moves the stream time, which is far before its own."""
+        source, records = run
+        place = bisect_left(records, record.offset, key=attrgetter("offset"))
+        written_ms = clock_ms = self._now_ms()
+        if source.source.timestamp is not None and record.timestamp_ms > 0:
+            self._check(time_ms, max(record.timestamp_ms, seen_ms))
+            written_ms = min(written_ms, record.timestamp_ms)
+        elif len(later := [*records[place + 1 : place + 1 + WITNESSES], *source.peek(WITNESSES)]) >= WITNESSES:
+            written_ms = min(written_ms, median_high(each.timestamp_ms for each in later[:WITNESSES]))
+        is_wrong = time_ms > max(written_ms, seen_ms) + AHEAD_MS
+        if self._expects_future or not (is_wrong or time_ms > clock_ms + NOTED_MS):
+            return time_ms
+        is_ignored = is_wrong and self._is_shared
+        self._counts.warn(
+            ("ahead", record.topic, is_ignored),
+            "%s has the time %s, but was written by %s. %s Fix: correct the clock of its producer. In a test, call"
+            " advance first.",
+            record_name(record.topic, record.partition, record.offset), time_text(time_ms), time_text(written_ms),
+            "It counts, but closes no windows." if is_ignored else "It can make the records after it late.",
+        )  # fmt: skip
+        return max(0, written_ms - AHEAD_MS) if is_ignored else time_ms  # so time goes on if all clocks are ahead
+
+    def _check(self, time_ms: int, written_ms: int) -> None:
+        if time_ms > written_ms + self._after_max_ms:
+            raise ValueError(
+                f"its timestamp {time_ms} is too far in the future: it was written by {time_text(written_ms)}. It would"
+                " make all later records late. Fix: correct the clock of the producer, or raise timestamp_after_max_ms"
+            )

@@ -1,0 +1,127 @@
+"""A record from a clock that is ahead harms no others, or a warning names it. A replay decides as the live run."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from redbroker import RedBroker, tumbling
+from tests.support.failures import paused
+from tests.support.servers import Server
+from tests.support.streams import send_together
+from tests.support.waiting import until
+
+START = datetime(2026, 3, 2, tzinfo=UTC)
+MS, MINUTE = int(START.timestamp() * 1000), 60_000
+
+
+def shop(partitions: int = 4, in_value: bool = True, **settings: Any) -> RedBroker:
+    app = RedBroker(application_id="shop", **settings)
+    timestamp = (lambda payment: payment["ms"]) if in_value else None
+    payments = app.stream("payments", partitions=partitions, timestamp=timestamp, dlq="dead")
+    payments.group_by(lambda payment: payment["card"]).windowed_by(tumbling("1m")).final().count().to("counts")
+    return app
+
+
+async def counted(app: RedBroker, ahead_min: int, *, is_live: bool, in_value: bool = True) -> tuple[Counter[str], int]:
+    """Send a record that is ahead, and 24 punctual ones. Returns the counts of cards, and that of dead letters."""
+    rows = [("fast", MS, MS + ahead_min * MINUTE), *((f"c{n}", MS + n * 5000, MS + n * 5000) for n in range(24))]
+    rows.append(("end", MS + 300 * MINUTE, MS + 300 * MINUTE))
+    records = [("k", {"card": card, "ms": ms}, written if in_value else ms) for card, written, ms in rows]
+    async with app.test(start=START) as t:
+        for (_, written, _), record in zip(rows, records, strict=True) if is_live else ():
+            await t.advance((written - t.clock.now_ms()) / 1000)
+            await send_together(t, "payments", [record])
+        if not is_live:
+            await t.advance("1d")
+            await send_together(t, "payments", records)
+        counts = Counter({each.key.decode().partition("@")[0]: int(each.value) for each in await t.records("counts")})
+        return counts, len(await t.records("dead"))
+
+
+PUNCTUAL = Counter(f"c{n}" for n in range(24))
+
+
+@pytest.mark.parametrize("is_live", [True, False])
+@pytest.mark.parametrize("in_value", [True, False])
+async def test_a_record_that_is_ahead_counts_and_closes_no_windows(
+    is_live: bool, in_value: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    found = await counted(shop(in_value=in_value), 59, is_live=is_live, in_value=in_value)
+    assert found == (PUNCTUAL + Counter(["fast"]), 0)
+    [line] = caplog.messages
+    assert ":0 has the time 2026-03-02T00:59:00.000Z, but was written by 2026-03-02T00:00:" in line
+
+
+@pytest.mark.parametrize("is_live", [True, False])
+async def test_a_record_from_the_future_fails_also_in_a_replay(is_live: bool) -> None:
+    assert await counted(shop(), 61, is_live=is_live) == (PUNCTUAL, 1)
+
+
+@pytest.mark.parametrize(("partitions", "ahead_min"), [(1, 59), (4, 9)])
+async def test_a_record_that_makes_others_late_is_named(
+    partitions: int, ahead_min: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = shop(partitions)
+    assert await counted(app, ahead_min, is_live=True) == (Counter(["fast"]), 0)
+    first, *late = caplog.messages
+    name = first.split()[0]
+    assert name.startswith("payments:") and "can make the records after it late" in first
+    assert 1 <= len(late) <= partitions
+    assert all(f"was moved to 2026-03-02T00:{ahead_min:02}:00.000Z by {name}." in line for line in late)
+
+
+async def test_a_record_whose_partners_are_forgotten_is_late(app: RedBroker, caplog: pytest.LogCaptureFixture) -> None:
+    orders, payments = app.stream("orders", partitions=1), app.stream("payments", partitions=1)
+    orders.join(payments, lambda order, payment: payment, within="1m", name="paid").to("paid")
+    async with app.test(start=START) as t:
+        for topic, key, minute in (
+            ("orders", "a", -9),
+            ("orders", "b", -1),
+            ("payments", "b", -2),
+            ("payments", "a", -9),
+        ):
+            await t.send(topic, 1, key=key, timestamp_ms=MS + minute * MINUTE)
+        assert (await t.sent("paid"), app.health()["streams"]["operations"]["paid"]["late"]) == ([b"1"], 1)
+    [line] = caplog.messages
+    assert "1 record came too late for paid" in line and "by orders:0:1." in line
+
+
+async def test_time_goes_on_if_all_clocks_are_ahead() -> None:
+    async with shop().test(start=START) as t:
+        for minute in range(0, 50, 5):
+            await t.send("payments", {"card": "a", "ms": MS + (minute + 30) * MINUTE}, key="a")
+            await t.advance("5m")
+        assert await t.sent("counts") == [b"1"]
+
+
+async def test_an_app_that_allows_more_expects_records_from_the_future(caplog: pytest.LogCaptureFixture) -> None:
+    assert await counted(shop(timestamp_after_max_ms="1d"), 61, is_live=True) == (Counter(["fast"]), 0)
+    assert all("came too late" in line for line in caplog.messages)
+
+
+@pytest.mark.long
+async def test_an_outage_is_no_idle_time(valkey: Server) -> None:
+    app = RedBroker(valkey.url, application_id="clicks")
+    counts = app.stream("clicks", partitions=1).group_by_key().windowed_by(tumbling("1s"), idle="2s").final().count()
+    found: list[int] = []
+    counts.peek(found.append)
+
+    async def click(times: int) -> list[asyncio.Task[Any]]:
+        sends = []
+        for _ in range(times):
+            sends.append(asyncio.create_task(app.send("clicks", 1, key="a", timestamp_ms=int(time.time() * 1000))))
+            await asyncio.sleep(0.2)
+        return sends
+
+    async with app:
+        await asyncio.gather(*await click(10))
+        with paused(valkey):
+            sends = await click(30)
+        await asyncio.gather(*sends)
+        await until(lambda: sum(found) == 40, timeout_s=20)

@@ -1,0 +1,59 @@
+"""A warning names keys that are in other partitions than joins and stores expect, and only those."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable
+
+import pytest
+
+from redbroker import RedBroker
+from redbroker.wire.partitioner import partition_of
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+KEYS = [f"customer-{n}" for n in range(20)]
+Place = Callable[[bytes], int]
+JAVA: Place = lambda key: partition_of(key, 4)  # noqa: E731
+LIBRDKAFKA: Place = lambda key: zlib.crc32(key) % 4  # noqa: E731
+FEWER: Place = lambda key: partition_of(key, 2)  # noqa: E731
+
+
+async def send(app: RedBroker, topic: str, place: Place) -> None:
+    for key in KEYS:
+        await app.send(topic, {}, key=key, partition=place(key.encode()))
+
+
+def shop(joined: list[object], storage: str | None = None, *, repartitions: bool = False) -> RedBroker:
+    app = RedBroker(storage, application_id="shop")
+    orders, customers = app.stream("orders", partitions=4), app.table("customers", partitions=4)
+    (orders.repartition() if repartitions else orders).join(customers, lambda order, row: row).peek(joined.append)
+    return app
+
+
+@pytest.mark.parametrize("repartitions", [False, True])
+@pytest.mark.parametrize(
+    ("customers", "orders"), [(JAVA, JAVA), (LIBRDKAFKA, LIBRDKAFKA), (JAVA, LIBRDKAFKA), (JAVA, FEWER)]
+)
+async def test_a_join_is_complete_or_warns(
+    customers: Place, orders: Place, repartitions: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    joined: list[object] = []
+    app = shop(joined, repartitions=repartitions)
+    async with app.test() as t:
+        await send(app, "customers", customers)
+        await t.settle()
+        await send(app, "orders", orders)
+        await t.settle()
+    assert (len(joined) < len(KEYS)) == any(".repartition()" in line for line in caplog.messages)
+    assert len(caplog.messages) <= 4
+
+
+async def test_the_next_process_knows_the_partitioner_of_the_rows(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    for topic, place in ("customers", JAVA), ("orders", LIBRDKAFKA):
+        async with shop([], valkey.unix_url) as app:
+            await send(app, topic, place)
+            await until(lambda t=topic: app.health()["streams"]["operations"][f"{t}-source"]["records"] == len(KEYS))
+    assert any("for the partitioner murmur2" in line for line in caplog.messages)
