@@ -9,6 +9,7 @@ from docs import sdk_settings
 from redbroker.broker.api.__main__ import index, table
 from redbroker.settings.config import Settings
 from redbroker.settings.kafka_configs.tables import RULES
+from redbroker.streams import changes
 
 DOCS = Path(__file__).parent
 BY_HAND = "<!-- `make docs` generates what stands above this line, and keeps what follows. -->\n"
@@ -85,7 +86,16 @@ def protocol_page() -> str:
     return f"{table()}\n{BY_HAND}{kept}"
 
 
+def streams_page() -> str:
+    """docs/streams.md, with the table of changes."""
+    head = "| change | the start |\n|---|---|\n"
+    before, _, rest = (DOCS / "streams.md").read_text().partition(head)
+    rows = "".join(f"| {rule.change} | {rule.result} |\n" for rule in changes.RULES)
+    return before + head + rows + rest[rest.index("\n\n") + 1 :]
+
+
 PAGES = {
+    "streams.md": streams_page,
     "settings.md": settings_page,
     "protocol.md": protocol_page,
     "../redbroker/broker/api_index.py": index,

@@ -360,34 +360,38 @@ class ResultKeys:
 
 
 class TaskKeys:
-    """The keys of one task of a stream application."""
+    """The keys of one task of a stream application. `stored_as` has the stores that Redis knows by another name."""
 
-    __slots__ = ("outbox", "stem", "task")
+    __slots__ = ("_named", "outbox", "stem", "task")
 
-    def __init__(self, prefix: str, application_id: str, subtopology: str, partition: int) -> None:
+    def __init__(
+        self, prefix: str, application_id: str, subtopology: str, partition: int,
+        stored_as: dict[str, str] | None = None,
+    ) -> None:  # fmt: skip
+        self._named = (stored_as or {}).get
         self.stem = f"{prefix}:{{s:{application_id}:{subtopology}:{partition}}}:".encode()
         self.task = self.stem + b"task"
         self.outbox = self.stem + b"outbox"
 
     def store(self, name: str) -> bytes:
         """The hash of a store."""
-        return self.stem + f"store:{name}".encode()
+        return self.stem + f"store:{self._named(name, name)}".encode()
 
     def window(self, name: str, start_ms: int) -> bytes:
         """The hash of one window of a store."""
-        return self.stem + f"store:{name}:{start_ms}".encode()
+        return self.stem + f"store:{self._named(name, name)}:{start_ms}".encode()
 
     def references(self, name: str, foreign_key: bytes) -> bytes:
         """The sorted set of the rows that refer to a foreign key."""
-        return self.stem + f"references:{name}:".encode() + foreign_key
+        return self.stem + f"references:{self._named(name, name)}:".encode() + foreign_key
 
     def timers(self, name: str) -> bytes:
         """The sorted set of the timers of a store."""
-        return self.stem + f"timers:{name}".encode()
+        return self.stem + f"timers:{self._named(name, name)}".encode()
 
     def clock_timers(self, name: str) -> bytes:
         """The sorted set of its timers by the clock."""
-        return self.stem + f"clock:{name}".encode()
+        return self.stem + f"clock:{self._named(name, name)}".encode()
 
 
 def answers_channel(prefix: str, process: str) -> bytes:

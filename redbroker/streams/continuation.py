@@ -6,18 +6,52 @@ before, they find their stores again.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TypeVar
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.streams.description import PRIVATE, Application, Described, StoredState, SubtopologyDescription
+from redbroker.streams.changes import broken_rule
+from redbroker.streams.description import PRIVATE, Application, Described, Holder, StoredState, SubtopologyDescription
+from redbroker.streams.holders import ends_of, holders_of, is_other, match
 
 D = TypeVar("D", bound=Described)
 
 
-def adopt(before: Application | None, now: Application) -> tuple[dict[str, str], Application]:
-    """Compare a topology with the stored one.
+def adopt_topics(before: Application, now: Application) -> tuple[dict[str, str], dict[str, bool]]:
+    """Find the internal topics of a topology among the stored ones. Returns them by their names in the topology.
+
+    Also returns those that are removed or get other records, so that they must be empty. For each of them: whether
+    results would be wrong if a process of the version before sent more to it.
+    """
+    used, unused, new = (
+        [each for each in some if each.kind == "topic"]
+        for some in (holders_of(before, now), before.unused, holders_of(now, before))
+    )
+    for each in new:
+        each.stored_as = f"{now.id}-{each.name}"
+    pairs, ends = match(used, unused, new), {*ends_of(now.operations())} - {""}
+    _check_rivals(now.id, new)
+    changed = {}
+    for old in used:
+        same = next((each for was, each in pairs if was is old), None)
+        is_left_out = not ends.isdisjoint({*old.ends} - {*(same.ends if same else ())})
+        if same is None or is_left_out or _is_misread(old, same):
+            changed[old.stored_as] = same is not None or is_left_out
+    return {each.name: each.stored_as for each in new}, changed
+
+
+def _is_misread(old: Holder, new: Holder) -> bool:
+    """Whether waiting records would have another form, miss an operation, or pass it twice."""
+    moved = ({*old.after} - {*new.after}) & ({*new.before} - {*old.before})
+    moved |= ({*old.before} - {*new.before}) & ({*new.after} - {*old.after})
+    encodings = new.arguments["encodings"]
+    return bool(moved) or is_other(old, new) or old.arguments.get("encodings", encodings) != encodings
+
+
+def adopt(
+    before: Application | None, now: Application, warn: Callable[[str], None] = lambda text: None
+) -> tuple[dict[str, str], Application]:
+    """Compare a topology with the stored one, after `adopt_topics`.
 
     Returns the names that its subtopologies have in Redis, and the new stored description. Raises
     STREAMS_INVALID_TOPOLOGY if stored state would be lost or misread.
@@ -30,6 +64,9 @@ def adopt(before: Application | None, now: Application) -> tuple[dict[str, str],
         part.name = names[part.name]
         if part.name in known:
             _check_partitions(now.id, known[part.name], part)
+    _check_orders(before, now)
+    unused = _adopt_stores(before, now, warn)
+    for part in now.parts:
         for name, store in part.stores.items():
             _check_store(now.id, before, part, name, store)
     parts = {name: part.model_copy(update={"operations": []}) for name, part in known.items()}
@@ -43,7 +80,67 @@ def adopt(before: Application | None, now: Application) -> tuple[dict[str, str],
                 "stores": old.stores | stores,
             }
         )
-    return names, before.model_copy(update={"parts": sorted(parts.values(), key=lambda part: part.name)})
+    ordered, orders = sorted(parts.values(), key=lambda part: part.name), before.orders | now.orders
+    return names, before.model_copy(update={"parts": ordered, "unused": unused, "orders": orders})
+
+
+def _adopt_stores(before: Application, now: Application, warn: Callable[[str], None]) -> list[Holder]:
+    """Give the stores of `now` the names that they have in Redis. Returns what it does not use."""
+    used, new = holders_of(before, now), holders_of(now, before)
+    pairs = match(used, before.unused, [each for each in new if each.kind != "topic"])
+    _check_rivals(now.id, new)
+    read = {topic for part in before.parts for topic in part.topics}
+    for old, each in pairs:
+        if old is not None and (rule := broken_rule(old, each)):
+            by = "store" if "ttl" in each.arguments or "final" in each.arguments else "name"
+            anew = "" if each.is_whole or each.kind == "rows" else f"let it begin anew with another {by}=…, or "
+            raise refused(now.id, f"{each.name!r} has {rule.change.replace('`', '')}", f"undo this, or {anew}")
+        if each.has_state and (old not in used or not old.has_state) and not read.isdisjoint(each.origins):
+            warn(
+                f"The store {each.name!r} goes on with the next record, and lacks those that were processed without it."
+            )
+        elif each.has_state and old is not None and old.keys != each.keys:
+            warn(
+                f"The store {each.name!r} has another function for its keys, times or values. What it has stored stays."
+            )
+        elif each.has_state and old is not None and old.name != each.name:
+            warn(f"The store {each.name!r} continues with the state of {old.name!r}.")
+    bases = {each.name: each.stored_as for each in new if each.kind == "store"}
+    for part in now.parts:
+        stores = {}
+        for one in part.operations:
+            names = [bases[one.named] + name.removeprefix(one.named) for name in one.stores]
+            stores |= {stored: part.stores[name] for name, stored in zip(one.stores, names, strict=True)}
+            one.stores, one.table = names, one.table and bases[one.table]
+        part.stores = stores
+    taken = {(each.kind, each.stored_as) for each in new}
+    known = {(each.kind, each.stored_as): each for each in (*before.unused, *used)}
+    unused = [each for key, each in known.items() if key not in taken and (each.has_state or each.kind == "topic")]
+    for each in unused:
+        if each.has_state and each in used:
+            warn(f"The store {each.name!r} is not used any more. Results that wait in it do not come out.")
+    return unused
+
+
+def _check_rivals(application_id: str, now: list[Holder]) -> None:
+    """Raise if a new store may have shifted the numbers of others, or if one of several was removed."""
+    unclear = [each for each in now if each.rivals]
+    if new := [each for each in unclear if each.name not in each.rivals]:
+        by = "name" if new[0].operation in ("sink", "group_by", "refer", "answer", "join", "table_lookup") else "store"
+        problem = f"{new[0].name!r} is new, and it is unclear whether {new[0].rivals[0]!r} is the same as before"
+        raise refused(application_id, problem, f"name the new one with {by}=…, or ")
+    if unclear:
+        problem = f"it is unclear which of {_listed(unclear[0].rivals)} is left"
+        raise refused(application_id, problem, "first deploy a version that only gives them names, or ")
+
+
+def _check_orders(before: Application, now: Application) -> None:
+    """Raise if the values of a class that is stored as a list would get into other fields."""
+    for name, fields in now.orders.items() if any(part.stores or part.internal for part in before.parts) else ():
+        old = before.orders.get(name, [])
+        if moved := [each for each in fields if each in old and old.index(each) != fields.index(each)]:
+            problem = f"{name} is stored as a list, and its field {moved[0]!r} has another place"
+            raise refused(now.id, problem, "keep the order of its fields, and add new ones at the end, or ")
 
 
 def check_partition(stored: Application, name: str, partition: int) -> None:
@@ -64,18 +161,18 @@ def _names(before: Application, now: Application) -> dict[str, str]:
     for part in now.parts:
         old = [each.name for each in before.parts if not set(each.topics).isdisjoint(part.topics)]
         if len(old) > 1:
-            raise _refused(now.id, f"it joins {_listed(part.topics)}, which it processed separately before")
+            raise refused(now.id, f"it joins {_listed(part.topics)}, which it processed separately before")
         name = old[0] if old else part.name
         if name in names.values():
             topics = next(each.topics for each in before.parts if each.name == name)
-            raise _refused(now.id, f"it processes {_listed(topics)} separately, and joined them before")
+            raise refused(now.id, f"it processes {_listed(topics)} separately, and joined them before")
         names[part.name] = name
     return names
 
 
 def _check_partitions(application_id: str, old: SubtopologyDescription, new: SubtopologyDescription) -> None:
     if old.stores and old.partitions != new.partitions:
-        raise _refused(
+        raise refused(
             application_id,
             f"{_listed(new.topics)} had {old.partitions} partitions and now {new.partitions}, so keys are in other"
             f" partitions than their state in {_listed(old.stores)}",
@@ -88,11 +185,12 @@ def _check_store(
     """Raise if the stored state of a store means something else. It may get further origins, or lose some."""
     old_part = before.part_of(name)
     if old_part is None:
-        _check_name(application_id, before, name, new)
         return
     old = old_part.stores[name]
-    if old_part.name != part.name or set(old.origins).isdisjoint(new.origins):
+    if set(old.origins).isdisjoint(new.origins):
         change = f"is made of {_listed(new.origins)}, and was made of {_listed(old.origins)}"
+    elif old_part.name != part.name:
+        change = f"gets its records from {_listed(part.topics)}, and got them from {_listed(old_part.topics)}"
     elif (old.operation, old.kind) != (new.operation, new.kind):
         change = f"belongs to {new.operation}, and belonged to {old.operation}"
     elif old.window != new.window:
@@ -101,25 +199,9 @@ def _check_store(
         change = f"has keys and values as {new.key} and {new.value}, and had {old.key} and {old.value}"
     else:
         return
-    raise _refused(
+    raise refused(
         application_id, f"the store {name!r} {change}", f"give the store another name with {_named_by(new)}=…, or "
     )
-
-
-def _check_name(application_id: str, before: Application, name: str, new: StoredState) -> None:
-    """Raise if a new store may have shifted the automatic names of others.
-
-    `count-2` can be the new one, or the former `count-1` behind a new one. If their origins differ, `_check_store`
-    detects it.
-    """
-    automatic = re.compile(rf"{re.escape(new.operation)}-\d+")
-    if not automatic.fullmatch(name):
-        return
-    for part in before.parts:
-        for other, store in part.stores.items():
-            if automatic.fullmatch(other) and not set(store.origins).isdisjoint(new.origins):
-                problem = f"{name!r} is new, and it is unclear whether {other!r} is the same store as before"
-                raise _refused(application_id, problem, f"name the new one with {_named_by(new)}=…, or ")
 
 
 def _named_by(store: StoredState) -> str:
@@ -127,7 +209,8 @@ def _named_by(store: StoredState) -> str:
     return "name" if store.kind == PRIVATE else "store"
 
 
-def _refused(application_id: str, problem: str, instead: str = "") -> KafkaError:
+def refused(application_id: str, problem: str, instead: str = "") -> KafkaError:
+    """The error of a start. `instead` is a way out that deletes less than a reset."""
     return KafkaError(
         ErrorCode.STREAMS_INVALID_TOPOLOGY,
         f"The application {application_id} cannot continue with its stored state: {problem}. Fix: {instead}delete the"

@@ -8,13 +8,16 @@ print(app.topology.describe())
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
-from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from redbroker.base.errors import known_later
 
 PRIVATE = "private"
 """The kind of stores that only their operator understands."""
+RENAMED = "a store of another name"
+"""The operation of an entry for version 0.7. It cannot find such a store, and so refuses to start."""
 
 
 class Described(BaseModel):
@@ -27,6 +30,11 @@ class Operation(Described):
     """A node. `topic` is that of a source or sink; for other operations, it receives late records.
 
     A sink without a topic sends each record to another one. `table` is the store that a global join reads.
+
+    stores      their names in Redis. `named` is what the application calls the first one
+    place       in the order in which the application declares its operations
+    code        the version of Python, and a hash of its functions
+    arguments   those that `changes.py` compares
     """
 
     name: str
@@ -35,6 +43,10 @@ class Operation(Described):
     topic: str | None = None
     stores: list[str] = []
     table: str | None = None
+    named: str = ""
+    place: int = 0
+    code: str = ""
+    arguments: dict[str, Any] = {}
 
     def __str__(self) -> str:
         if self.operation in ("source", "sink"):
@@ -54,6 +66,35 @@ class StoredState(Described):
     key: str = "bytes"
     value: str = "bytes"
     window: str = ""
+
+
+class Holder(Described):
+    """What has stored something: see `holders.py`.
+
+    kind           `store`, `topic`, or `rows`: a join of tables
+    form           its subtopology, windows and encodings
+    is_whole       it is right only with all records of its topics
+    before, after  the operations that lead to it, and those that get its records
+    keys           a hash of its functions, and of those that make its keys and times
+    sides          the origins of each input, and a hash of its operations
+    rivals         if it is unclear which one it was: their names
+    """
+
+    kind: str
+    name: str
+    stored_as: str
+    operation: str
+    has_state: bool
+    is_whole: bool
+    form: list[str]
+    origins: list[str]
+    before: list[str] = Field([], exclude=True)
+    after: list[str] = Field([], exclude=True)
+    ends: list[str]
+    keys: str
+    sides: list[tuple[list[str], str]]
+    arguments: dict[str, Any]
+    rivals: list[str] = Field([], exclude=True)
 
 
 class SubtopologyDescription(Described):
@@ -98,6 +139,8 @@ class Application(Described):
     starts      where tasks without a position begin to read: the offsets of each partition, by topic. A reset sets them
     tables      the topics that it reads only as tables: from their start, wherever a reset puts the others
     is_sorted   whether the process that started last sorts internal topics. Earlier versions remove this field
+    unused      the stores and internal topics that only earlier topologies had
+    orders      the fields of classes that are stored as lists
     """
 
     id: str = ""
@@ -105,6 +148,25 @@ class Application(Described):
     starts: dict[str, list[int]] = {}
     tables: list[str] = []
     is_sorted: bool = False
+    unused: list[Holder] = []
+    orders: dict[str, list[str]] = {}
+
+    def operations(self) -> list[Operation]:
+        """Those of all subtopologies."""
+        return [each for part in self.parts for each in part.operations]
+
+    def stored_as(self) -> dict[str, str]:
+        """The names of stores in Redis, by those in the topology."""
+        named = [each for each in self.operations() if each.named]
+        return {each.named + name.removeprefix(each.stores[0]): name for each in named for name in each.stores}
+
+    def stored(self) -> bytes:
+        """The text for Redis."""
+        copy = self.model_copy(deep=True)
+        for name, stored in self.stored_as().items():
+            if self.part_of(name) is None and (part := copy.part_of(stored)):
+                part.stores[name] = StoredState(operation=RENAMED, origins=part.stores[stored].origins)
+        return copy.model_dump_json().encode()
 
     def part_of(self, store: str) -> SubtopologyDescription | None:
         """The subtopology that has a store."""
@@ -137,11 +199,14 @@ class Application(Described):
 def read_application(name: str, text: str | bytes) -> Application:
     """Read a stored description. Raises UNSUPPORTED_VERSION if only a later version can read it."""
     try:
-        return Application.model_validate_json(text)
+        found = Application.model_validate_json(text)
     except ValidationError as error:
         where = ".".join(map(str, error.errors()[0]["loc"]))
         subject = f"The description of the stream application {name} has an unknown form ({where})"
         raise known_later(subject) from None
+    for part in found.parts:
+        part.stores = {name: store for name, store in part.stores.items() if store.operation != RENAMED}
+    return found
 
 
 def _topic(name: str | None) -> str:

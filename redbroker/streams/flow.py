@@ -10,7 +10,7 @@ from typing_extensions import TypeVar
 
 from redbroker.streams.operator import Operator
 from redbroker.streams.operators.sink import Sink
-from redbroker.streams.topology import Node, Source, StoreFormat, Topology, wrong
+from redbroker.streams.topology import Node, Source, StoreFormat, Topology, encoding, wrong
 from redbroker.streams.values.own_types import Types
 from redbroker.streams.values.serdes import JSON, TEXT, Serde
 
@@ -67,10 +67,12 @@ class Flow(Generic[K, V]):
         self, label: str, key: Serde, value: Serde, *, partitions: int | Node | None = None, sink: type[Sink] = Sink
     ) -> str:
         """Send all records to an internal topic, and return its name. `partitions`: see `Topology.internal`."""
-        topic = f"{self._app.application_id}-{label}"
-        node = self._add(
-            "sink", lambda task: sink(task, topic, key, value, internal=True), name=f"{label}-sink", topic=topic
-        )
+        topic = f"{self._app.application_id}-{label}"  # the start may choose another one: `Topology.move_topics`
+        node: Node = self._add(
+            "sink", lambda task: sink(task, str(node.topic), key, value, internal=True), name=f"{label}-sink",
+            topic=topic,
+        )  # fmt: skip
+        node.arguments = {"encodings": [encoding(key), encoding(value)]}
         self._app.topology.internal[topic] = node, partitions
         return topic
 

@@ -93,19 +93,20 @@ class Stores:
                 known = did_you_mean(self._id, await self._applications.all(), ". `redbroker streams list` shows all.")
                 raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"No stream application {self._id!r} has run{known}")
             self._application, self._read_s = read_application(self._id, text), time.monotonic()
-        part = self._application.part_of(name)
-        if part is None or part.stores[name].kind == PRIVATE:
+        stored_as = self._application.stored_as() | self._topology.stored.stored_as()
+        part = self._application.part_of(stored := stored_as.get(name, name))
+        if part is None or part.stores[stored].kind == PRIVATE:
             names = [each for part in self._application.parts for each in part.stores]
             raise KafkaError(
                 ErrorCode.RESOURCE_NOT_FOUND,
                 f"The application {self._id} has no store {name!r} for queries{did_you_mean(name, names)}",
             )
-        store = part.stores[name]
+        store = part.stores[stored]
         if store.kind not in KINDS or not {store.key, store.value} <= self._serdes.keys():
             raise known_later(f"The store {name!r} has an unknown form")
         own = next((each.format for each in self._topology.nodes if name in each.stores[:1]), None)
         key, value = (own.key, own.value) if own else (self._serdes[store.key], self._serdes[store.value])
-        tasks = [TaskKeys(self._prefix, self._id, part.name, partition) for partition in range(part.partitions)]
+        tasks = [TaskKeys(self._prefix, self._id, part.name, number, stored_as) for number in range(part.partitions)]
         return Found(store.kind, key, value, window_ends(store.window) if store.kind == "windows" else int, tasks)
 
 

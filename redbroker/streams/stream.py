@@ -36,6 +36,7 @@ from redbroker.streams.records import Records
 from redbroker.streams.table import Table, stored_table, to_table
 from redbroker.streams.topology import StoreFormat, checked_ms, encoding, wrong
 from redbroker.streams.values.serdes import OwnSerde, Serde
+from redbroker.streams.values.shapes import with_lists
 from redbroker.streams.values.windowed_key import WindowedSerde
 from redbroker.streams.windowed import Windowed
 from redbroker.streams.windows import Windows, check_windows
@@ -318,6 +319,11 @@ class Stream(Flow[K, V]):
             ports=("both",) if right is left else ("left", "right"),
             stores=(label, f"{label}-left", f"{label}-right"),
         )  # fmt: skip
+        node.joined_key = left._key
+        node.arguments = {
+            "within": [window.before_ms, window.after_ms, window.stored_ms], "grace": window.grace_ms, "how": how,
+            "types": [encoding(each) for each in (left._key, left._value, right._value)],
+        }  # fmt: skip
         return Stream(self._app, node, left._key, self._types.value)
 
     def _join_table(
@@ -337,7 +343,7 @@ class Stream(Flow[K, V]):
             "table_lookup", lambda task: make(task, rows=rows.view(task)), name=label, others=(rows._node,),
             ports=("process", "ignore"), stores=() if grace_ms is None else (label,),
         )  # fmt: skip
-        node.is_timed = grace_ms is not None
+        node.is_timed, node.arguments = grace_ms is not None, {"types": [encoding(self._key), encoding(self._value)]}
         return Stream(self._app, node, stream._key, self._types.value)
 
     def _join_global(
@@ -375,7 +381,7 @@ class Stream(Flow[K, V]):
             key, value = self._app.serdes(topic)
             if isinstance(self._key, WindowedSerde) and not isinstance(key, OwnSerde):
                 key = self._key.for_others()
-            return lambda task: Sink(task, topic, key, value)
+            return lambda task: Sink(task, topic, key, with_lists(value))
 
         if callable(topic):
             topics = over(topic)

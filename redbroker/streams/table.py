@@ -29,6 +29,7 @@ from redbroker.streams.operators.table_source import TableSource
 from redbroker.streams.operators.versioned_table import VersionedTable, VersionedView
 from redbroker.streams.stores.view import ChangedView, StoredView, View
 from redbroker.streams.topology import Node, StoreFormat, checked_ms, wrong
+from redbroker.streams.values.own_types import without_shapes
 from redbroker.streams.values.serdes import BYTES, Serde
 
 if TYPE_CHECKING:
@@ -136,6 +137,7 @@ class Table(Flow[K, V]):
         self._types.values_of(joiner)
         left, right = self.changes(), other.changes() if on is None else other.readable()
         joined = left._join(right, join, name) if on is None else left._join_on(right, join, with_key(on), name)
+        joined._node.arguments = {"how": how}
         return joined if store is None else to_table(joined, store)
 
     @overload
@@ -195,7 +197,8 @@ class Table(Flow[K, V]):
     ) -> Table[K, Any]:
         """Join rows with those that they refer to: see operators/foreign_key.py."""
         app, label = self._app, name or self._app.topology.new_name("foreign-join")
-        key, value, other_key, other_value = self._key, self._value, other._key, other._value
+        key, other_key, other_value = self._key, other._key, other._value
+        value = without_shapes(self._value)  # for the hashes of rows, which are stored
         asks, answers = f"{label}-subscription", f"{label}-response"
         left_join = join.alone_left
         node = self._add("refer", lambda task: Transform(subscriber(on, key, value, task.partition, left_join)))
@@ -310,6 +313,7 @@ def stored_table(
         make if ttl_ms is None else lambda task: Expiring(task, make(task), store, key, value, ttl_ms),
         name=store, stores=(store,), format=StoreFormat(key, value),
     )  # fmt: skip
+    node.arguments = {"ttl": ttl_ms, "history": None}
     return Table(flow._app, node, key, value, lambda task: StoredView(task.store(store), key, value, ttl_ms))
 
 
@@ -320,6 +324,7 @@ def versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V]:
         "table", lambda task: VersionedTable(task, name, key, value, kept_ms), name=name,
         stores=(name, f"{name}-history"), format=StoreFormat(key, value),
     )  # fmt: skip
+    node.arguments = {"ttl": None, "history": kept_ms}
     table = Table(flow._app, node, key, value, lambda task: VersionedView(task, name, key, value, kept_ms))
     table.is_versioned = True
     return table

@@ -18,6 +18,7 @@ from redbroker.base.durations import DurationError, Span, span_ms
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.description import Application, Operation, StoredState, SubtopologyDescription
+from redbroker.streams.fingerprint import fingerprint
 from redbroker.streams.values.own_types import Types
 from redbroker.streams.values.serdes import Serde
 from redbroker.streams.values.windowed_key import WindowedSerde
@@ -68,6 +69,8 @@ class Node:
     is_timed: bool = False
     feeds_windows: bool = False
     table: str | None = None  # the store that a global join reads
+    arguments: dict[str, Any] = field(default_factory=dict)  # those that `changes.py` compares
+    joined_key: Serde | None = None  # of the windows in which a join of streams keeps its sides
 
     @property
     def named_by(self) -> str:
@@ -118,6 +121,7 @@ class Subtopology:
     name: str
     sources: tuple[Source, ...]
     nodes: tuple[Node, ...]
+    stored_as: dict[str, str] = field(default_factory=dict)  # the names of its stores in Redis
 
     def reaches_windows(self, source: Source) -> bool:
         """Whether a first state that the records of a source reach is that of windows, or of a join."""
@@ -207,6 +211,15 @@ class Topology:
         taken = {each.name.removesuffix("-source").removesuffix("-sink") for each in self.nodes}
         return next(name for number in range(1, 1 << 30) if (name := f"{operation}-{number}") not in taken)
 
+    def move_topics(self, topics: Mapping[str, str]) -> None:
+        """Use other internal topics. `topics`: by the name that each one has in the topology."""
+        moved = {topic: topics[sink.name.removesuffix("-sink")] for topic, (sink, _) in self.internal.items()}
+        users: list[Any] = [*self.nodes, *self.sources.values()]
+        for each in users:
+            each.topic = moved.get(each.topic, each.topic)
+        self.sources = {each.topic: each for each in self.sources.values()}
+        self.internal = {moved[topic]: each for topic, each in self.internal.items()}
+
     def origins(self, source: Source) -> Iterator[Source]:
         """The sources that the app has declared for the records of a source: for an internal one, those before it."""
         if not source.internal:
@@ -270,7 +283,7 @@ class Topology:
             nodes = sorted(group, key=place.__getitem__)
             sources = tuple(each for each in self.sources.values() if each.node in group)
             first = min(each.topic for each in sources)
-            yield Subtopology(self.names.get(first, first), sources, tuple(nodes))
+            yield Subtopology(self.names.get(first, first), sources, tuple(nodes), self.stored.stored_as())
 
     # --- description ---------------------------------------------------------------------------------------------
 
@@ -279,7 +292,7 @@ class Topology:
 
         `partitions`: how many its topics have, if that is known.
         """
-        origins = self._origins()
+        origins, times = self._origins(), {each.node: each.timestamp for each in self.sources.values()}
         parts = []
         for each in self.subtopologies():
             topics = sorted(source.topic for source in each.sources)
@@ -289,14 +302,16 @@ class Topology:
                 operations=[
                     Operation(
                         name=node.name, operation=node.operation, parents=[parent.name for parent in node.parents],
-                        topic=node.topic, stores=list(node.stores), table=node.table,
+                        topic=node.topic, stores=list(node.stores), table=node.table, named="".join(node.stores[:1]),
+                        place=self.nodes.index(node), code=fingerprint(times.get(node, node.make)),
+                        arguments={"timestamp": times[node] is not None} if node in times else node.arguments,
                     )
                     for node in each.nodes
                 ],
                 stores={name: _described(node, place, origins[node]) for node in each.nodes
                         for place, name in enumerate(node.stores)},
             ))  # fmt: skip
-        return Application(id=application_id, parts=parts)
+        return Application(id=application_id, parts=parts, orders=self.types.orders())
 
     def _origins(self) -> dict[Node, set[str]]:
         """The topics from which the records of each node come. Internal topics are followed to theirs."""

@@ -140,6 +140,9 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
             format=_format(key, value, windows),
         )  # fmt: skip
         node.idle_ms = self._idle_ms
+        node.arguments = {
+            "grace": windows.grace_ms, "open": windows.open_ms, "final": of.final, "retention": of.retention_ms,
+        }  # fmt: skip
         if self._final:
             return Table.stream_type(self._app, node, windowed(key), value)
         return Table(self._app, node, windowed(key), value, lambda task: _view(task, name, key, value, windows))

@@ -20,8 +20,8 @@ OBJECTS, VALUES = "objects", "values"
 MAPS = {
     "members": OBJECTS, "stores": OBJECTS,
     **dict.fromkeys(
-        ("assigned", "configs", "in_sync", "later", "matches", "partitions", "pending", "redis_elections", "revoking",
-         "starts", "tags", "target", "topics", "voters"), VALUES,
+        ("assigned", "configs", "in_sync", "later", "matches", "orders", "partitions", "pending", "redis_elections",
+         "revoking", "starts", "tags", "target", "topics", "voters"), VALUES,
     ),
 }  # fmt: skip
 """Objects whose keys are names, not fields, and what they contain."""

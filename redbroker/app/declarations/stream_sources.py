@@ -16,7 +16,8 @@ from redbroker.streams.flow import add_source
 from redbroker.streams.global_table import GlobalTable
 from redbroker.streams.stream import Stream
 from redbroker.streams.table import Table, to_table, versioned_table
-from redbroker.streams.topology import OnFailure, Topology, checked_ms, wrong
+from redbroker.streams.topology import OnFailure, Topology, checked_ms, encoding, wrong
+from redbroker.streams.values.stored_fields import checked
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
@@ -161,7 +162,11 @@ class StreamSources(ABC):
             source = self.topology.sources[topic]
             source.on_failure, source.dlq, source.is_global = failures, dlq, is_global
         key, value = declared.state_serdes  # if these keys have other bytes, they belong to other partitions
-        value = self.topology.types.value if declared.is_untyped else value
+        key = checked(key, f"key of {topic}") if encoding(key) == "json" else key
+        if declared.is_untyped:
+            value = self.topology.types.value
+        elif declared.value_type not in (str, bytes, dict, list):
+            value = checked(value, f"value of {topic}")
         return Stream(self._declared, source.node, key, value, rekeyed=declared.has_own_keys)
 
     @property

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.app.retries import FAILURE_BYTES_MAX
+from redbroker.app.streams.leftovers import check_empty, check_samples
 from redbroker.app.topics.creation import READABLE_BYTES
 from redbroker.app.topics.own_topics import FOR_WORK, complete, complete_for_work, for_dead_letters
 from redbroker.engine.streams.applications import Applications
-from redbroker.streams.continuation import adopt
-from redbroker.streams.description import read_application
+from redbroker.streams.continuation import adopt, adopt_topics
+from redbroker.streams.description import Application, read_application
 from redbroker.streams.topology import Node, Topology, wrong
 
 if TYPE_CHECKING:
     from redbroker.app.topics.declared import DeclaredTopic
     from redbroker.engine import Engine
+
+
+log = logging.getLogger("redbroker.streams.continuation")
 
 
 async def create_joined(engine: Engine, topology: Topology, declared: Mapping[str, DeclaredTopic]) -> None:
@@ -33,28 +38,30 @@ async def create_joined(engine: Engine, topology: Topology, declared: Mapping[st
 
 async def prepare(engine: Engine, application_id: str, topology: Topology) -> None:
     """Compare the topology with the stored one, store it, and create its topics. If it is wrong, nothing is stored."""
-    topology.names = {}
-    sizes = await _partitions(engine, topology)
-    for each in topology.subtopologies():
-        own = {source.topic: sizes[source.topic] for source in each.sources}
-        if len(set(own.values())) > 1:
-            numbers = ", ".join(f"{name} has {size}" for name, size in own.items())
-            raise wrong(
-                f"joined topics need equal numbers of partitions, but {numbers}. Fix: call .repartition() on one"
-                " of the streams, so that it gets as many as the other"
-            )
-    now = topology.describe(application_id, sizes)
+    sizes: dict[str, int] = {}
+    warnings: list[str] = []
     tables = sorted(name for name, each in topology.sources.items() if each.is_table and not each.is_read_twice)
 
-    def change(stored: bytes | None) -> bytes:
-        before = None if stored is None else read_application(application_id, stored)
-        topology.names, topology.stored = adopt(before, now.model_copy(deep=True))
+    async def change(stored: bytes | None) -> bytes:
+        before = Application(id=application_id) if stored is None else read_application(application_id, stored)
+        topology.names = {}
+        internal, changed = adopt_topics(before, topology.describe(application_id))
+        topology.move_topics(internal)
+        sizes.update(await _partitions(engine, topology))
+        warnings[:] = _check_sizes(topology, sizes)
+        names, now = adopt(before, topology.describe(application_id, sizes), warnings.append)
+        for topic, needs_stop in changed.items():
+            await check_empty(engine, before, topic, needs_stop)
+        await check_samples(engine, topology, before, now)
+        topology.names, topology.stored = names, now
         topology.stored.is_sorted, topology.stored.tables = True, tables
         topology.stored.starts |= {name: [] for name in tables if name in topology.stored.starts}
-        return topology.stored.model_dump_json().encode()
+        return topology.stored.stored()
 
     applications = Applications(engine.storage, engine.durability, engine.settings.key_prefix)
     await applications.change(application_id, change)
+    for text in warnings:
+        log.warning("%s", text)
     topics = engine.topics
     for name in topology.internal:
         configs = {**FOR_WORK, "max.message.bytes": READABLE_BYTES}  # whatever the app has read fits
@@ -74,6 +81,22 @@ async def has_earlier_version(engine: Engine, application_id: str) -> bool:
     """Whether the process that started last has a version that does not sort internal topics: after a return to it."""
     stored = await Applications(engine.storage, engine.durability, engine.settings.key_prefix).read(application_id)
     return stored is not None and not read_application(application_id, stored).is_sorted
+
+
+def _check_sizes(topology: Topology, sizes: Mapping[str, int]) -> list[str]:
+    """Raise if joined topics have different numbers of partitions. Returns warnings for numbers without an effect."""
+    for each in topology.subtopologies():
+        own = {source.topic: sizes[source.topic] for source in each.sources}
+        if len(set(own.values())) > 1:
+            numbers = ", ".join(f"{name} has {size}" for name, size in own.items())
+            raise wrong(
+                f"joined topics need equal numbers of partitions, but {numbers}. Fix: call .repartition() on one"
+                " of the streams, so that it gets as many as the other"
+            )
+    return [
+        f"{topic} keeps its {sizes[topic]} partitions. It gets {wanted} when the app is reset."
+        for topic, (_, wanted) in topology.internal.items() if isinstance(wanted, int) and wanted != sizes[topic]
+    ]  # fmt: skip
 
 
 async def _partitions(engine: Engine, topology: Topology) -> dict[str, int]:

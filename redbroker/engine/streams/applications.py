@@ -7,7 +7,7 @@ await applications.change("fraud", lambda before: ...)
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -38,11 +38,11 @@ class Applications:
         found: bytes | None = await self._storage.call(self._key, "HGET", self._key, application_id)
         return found
 
-    async def change(self, application_id: str, change: Callable[[bytes | None], bytes]) -> None:
+    async def change(self, application_id: str, change: Callable[[bytes | None], bytes | Awaitable[bytes]]) -> None:
         """Replace a description by what `change` makes of it. It is called again if another process was faster."""
         for _ in range(ATTEMPTS):
             before = await self.read(application_id)
-            after = change(before)
+            after = made if isinstance(made := change(before), bytes) else await made
             words = (application_id, before or b"", after)
             if after == before or await self._durability.write(self._storage, "swap_application", (self._key,), words):
                 return

@@ -113,7 +113,10 @@ class TimeWindowUpdates(TimeWindowAggregate):
             start = await self._store.ended(now_ms)
             if start is None:
                 return False
-            self._store.drop(start)
+            if start + self._retention_ms > now_ms:  # it was shorter when the window was stored
+                self._set_end(start)
+            else:
+                self._store.drop(start)
         return True
 
 

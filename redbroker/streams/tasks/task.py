@@ -97,7 +97,9 @@ class Task:
         self.awaited = tuple(each.topic for each in subtopology.sources if each.awaited)
         """Internal topics whose senders this task does not pass."""
         self.application_id = application_id
-        self.keys = TaskKeys(engine.settings.key_prefix, application_id, subtopology.name, partition)
+        self.keys = TaskKeys(
+            engine.settings.key_prefix, application_id, subtopology.name, partition, subtopology.stored_as
+        )
         self._clock, self.clock_ms = clock, clock.now_ms()
         self._busy, self._abandoned = True, False
         self._wake_ms = math.inf

@@ -4,7 +4,8 @@
     {"best": Song("Radio")}    @[["Song","best"]]⏎{"best":{"name":"Radio"}}
     the key 42                 \\xffis int:42
 
-JSON does not begin with @, and text not with the byte \\xff. So JSON and text are stored as they are.
+JSON does not begin with @, and text not with the byte \\xff. So JSON and text are stored as they are. Tuples, enums and
+UUIDs are JSON, too: see shapes.py.
 
 The application knows the types of its topics, those that its functions name, and those of their fields. So all of its
 processes know the same. A stored name is only looked up among them: nothing is imported.
@@ -28,12 +29,12 @@ from pydantic import BaseModel
 from pydantic_core import from_json, to_json
 
 from redbroker.streams.values.serdes import JSON, TEXT, Serde
+from redbroker.streams.values.shapes import BLANKS, NESTED, PLAIN, by_shape, with_shape
+from redbroker.streams.values.stored_fields import ChangedClass, checked, warn_once
 from redbroker.streams.values.windowed_key import TYPE_MARK, WindowedKey, key_of, windowed, without_type
 
 ALWAYS = (bool, int, float, bytes, date, datetime, time, timedelta, Decimal, UUID, set, frozenset, Counter, WindowedKey)
 """Types that every application knows."""
-PLAIN = frozenset((str, int, float, bool, type(None)))
-JSON_TYPES = PLAIN | {dict, list, tuple}
 NOT_IN_JSON = (bytes, WindowedKey)
 NOT_JSON = "cannot be stored as JSON. Fix: return dict, list, str, numbers or bool"
 NOT_A_KEY = "cannot be a key. Fix: return text or a number. For several values: a dataclass, or text with all of them"
@@ -44,11 +45,23 @@ class ResultSerde(Serde):
     """Encodes values that functions return."""
 
     def for_others(self) -> Self:
+        plain = without_shapes(self).encode
+
         def encode(value: Any) -> bytes | None:
-            data = self.encode(value)
+            data = plain(value)
             return data if data is None or data[:1] != b"@" else data.partition(b"\n")[2]
 
         return type(self)(encode, self.decode)
+
+
+def without_shapes(serde: Serde) -> Serde:
+    """A serde with the bytes that all versions make of a value."""
+
+    def encode(value: Any) -> bytes | None:
+        data = serde.encode(value)
+        return data.rstrip() if data and type(value) is not bytes else data
+
+    return Serde(encode, serde.decode) if isinstance(serde, ResultSerde) else serde
 
 
 class KeySerde(Serde):
@@ -69,6 +82,7 @@ class Types:
         self._declared: list[Any] = list(ALWAYS)
         self._functions: list[Any] = []
         self._known: dict[str, type] = {}
+        self._checked: dict[type, Serde] = {}
         self.value = ResultSerde(self._encode, self._decode)
         self.key = KeySerde(self._encode_key, self._decode_key)
 
@@ -112,17 +126,18 @@ class Types:
     # --- values --------------------------------------------------------------------------------------------------
 
     def _encode(self, value: Any) -> bytes | None:
-        if type(value) in JSON_TYPES:
+        if type(value) in PLAIN:
+            return encode_json(value)
+        if type(value) in NESTED or is_text(type(value)):
             try:
-                return encode_json(value)
+                data = encode_json(value) or b""
             except TypeError:
                 parts: list[list[Any]] = []
-                value = self._without_types(value, [], parts)
+                plain = self._without_types(value, [], parts)
                 if not parts:
                     raise
-                return b"@%b\n%b" % (orjson.dumps(parts), encode_json(value) or b"")
-        if is_text(type(value)):
-            return encode_json(value)
+                data = b"@%b\n%b" % (orjson.dumps(parts), encode_json(plain) or b"")
+            return with_shape(value, data, self._text_name)
         name, data = self._with_name(value)
         return b"@%b\n%b" % (orjson.dumps([[name]]), data)
 
@@ -143,7 +158,8 @@ class Types:
 
     def _decode(self, data: bytes | None) -> Any:
         if data is None or data[:1] != b"@":
-            return decode_json(data)
+            value = decode_json(data)
+            return by_shape(value, data, self._from_text) if data and data[-1] in BLANKS else value
         names, _, body = data.partition(b"\n")
         parts = orjson.loads(names[1:])
         if parts and len(parts[0]) == 1:
@@ -154,6 +170,24 @@ class Types:
             for step in path:
                 within = within[step]
             within[last] = self._called(name, JSON).decode(to_json(within[last]))
+        return by_shape(value, body, self._from_text)
+
+    def _text_name(self, kind: type) -> str:
+        """The name of an enum, or of UUID. Empty for other types."""
+        if not is_text(kind):
+            return ""
+        if self._types().get(name := kind.__qualname__) is kind:
+            return name
+        warn_once(
+            f"{name} is stored as its value, and does not come back. Fix: name it in the function that returns it."
+        )
+        return ""
+
+    def _from_text(self, name: str, value: Any) -> Any:
+        if name in self._types():
+            return self._called(name, JSON).decode(to_json(value))
+        if self._functions:
+            warn_once(f"A stored {name} is read as its value, because the app does not know this type any more.")
         return value
 
     # --- keys ----------------------------------------------------------------------------------------------------
@@ -197,13 +231,24 @@ class Types:
         """How to decode the type with this name. For an app without operations, which only asks: `plain`."""
         found = self._types().get(name)
         if found is not None:
-            return self._serde(found)
+            if found not in self._checked:
+                self._checked[found] = checked(self._serde(found), name)
+            return self._checked[found]
         if not self._functions:
             return plain
-        raise ValueError(
-            f"a stored value has the type {name}, which the app does not know any more. Fix: use it in the annotation"
-            " of a function, or reset the app"
+        raise ChangedClass(
+            f"A stored value has the type {name}, which the app does not know any more",
+            "use it in the annotation of a function",
         )
+
+    def orders(self) -> dict[str, list[str]]:
+        """The fields of the classes that are stored without their names."""
+        return {
+            name: list(getattr(kind, "_fields", None) or getattr(kind, "__struct_fields__", ()))
+            for name, kind in self._types().items()
+            if kind not in ALWAYS
+            and (issubclass(kind, tuple) or getattr(getattr(kind, "__struct_config__", None), "array_like", False))
+        }
 
     def _serde(self, kind: type) -> Serde:
         return windowed(self.key) if kind is WindowedKey else self._serializer(kind)

@@ -116,10 +116,8 @@ def test_a_value_comes_back_as_what_it_was_in_another_process(value: Any, functi
         True,
         {"a": [None, "ü"]},
         [1, "2"],
-        {"id": UUID(int=5)},
-        Size.SMALL,
-        Genre.HIP_HOP,
-        UUID(int=5),
+        Size.SMALL,  # the app does not know this type
+        ["(", 40, [1]],
     ],
 )
 def test_json_is_stored_as_before(value: Any) -> None:
