@@ -359,10 +359,14 @@ class ResultKeys:
         self.result = f"{prefix}:{{r:{job_id}}}:result".encode()
 
 
-class TaskKeys:
+class _StoreNames:
+    __slots__ = ("_named",)  # the slots of the other classes are keys
+
+
+class TaskKeys(_StoreNames):
     """The keys of one task of a stream application. `stored_as` has the stores that Redis knows by another name."""
 
-    __slots__ = ("_named", "outbox", "stem", "task")
+    __slots__ = ("outbox", "stem", "task")
 
     def __init__(
         self, prefix: str, application_id: str, subtopology: str, partition: int,

@@ -75,7 +75,7 @@ RULES = (
          "refused if there is state. `partitions=` counts only when a topic is created"),
     Rule("stream table global_table: timestamp", "`timestamp=` added or removed",
          "refused before windows and joins of streams", _has_other_time),
-    Rule("windowed_by: windows; tumbling hopping sliding session: size advance tz difference gap",
+    Rule("windowed_by: windows; tumbling: size tz; hopping: size advance; sliding: difference; session: gap",
          "other windows, or another time zone", REFUSED),
     Rule("join: within before after", "another `within`, `before` or `after`", REFUSED, _differs("within")),
     Rule("join: how", "another `how`", "refused for two streams and for two tables", _differs("how")),

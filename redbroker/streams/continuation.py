@@ -28,7 +28,7 @@ def adopt_topics(before: Application, now: Application) -> tuple[dict[str, str],
         for some in (holders_of(before, now), before.unused, holders_of(now, before))
     )
     for each in new:
-        each.stored_as = f"{now.id}-{each.name}"
+        each.stored_as = each.arguments["topic"]
     pairs, ends = match(used, unused, new), {*ends_of(now.operations())} - {""}
     _check_rivals(now.id, new)
     changed = {}
@@ -107,7 +107,7 @@ def _adopt_stores(before: Application, now: Application, warn: Callable[[str], N
             warn(f"The store {each.name!r} continues with the state of {old.name!r}.")
     bases = {each.name: each.stored_as for each in new if each.kind == "store"}
     for part in now.parts:
-        stores = {}
+        stores: dict[str, StoredState] = {}
         for one in part.operations:
             names = [bases[one.named] + name.removeprefix(one.named) for name in one.stores]
             stores |= {stored: part.stores[name] for name, stored in zip(one.stores, names, strict=True)}

@@ -88,13 +88,13 @@ class Holder(Described):
     is_whole: bool
     form: list[str]
     origins: list[str]
-    before: list[str] = Field([], exclude=True)
-    after: list[str] = Field([], exclude=True)
+    before: list[str] = Field(default=[], exclude=True)
+    after: list[str] = Field(default=[], exclude=True)
     ends: list[str]
     keys: str
     sides: list[tuple[list[str], str]]
     arguments: dict[str, Any]
-    rivals: list[str] = Field([], exclude=True)
+    rivals: list[str] = Field(default=[], exclude=True)
 
 
 class SubtopologyDescription(Described):

@@ -10,8 +10,6 @@ from operator import attrgetter, itemgetter
 from types import CodeType, FunctionType, MethodType
 from typing import Any
 
-from redbroker.streams.operators.aggregation import Aggregation
-
 PARTS_MAX = 1_000
 
 
@@ -34,7 +32,7 @@ def fingerprint(make: Any) -> str:
             parts = [each.func, each.args, tuple(each.keywords.values())]
         elif isinstance(each, MethodType):
             parts = [each.__func__]
-        elif isinstance(each, Aggregation):
+        elif not is_users and hasattr(each, "initial"):  # an Aggregation
             parts = [each.initial, each.update]
         elif type(each) is tuple or (type(each) is list and not is_users):  # a list of the application may grow
             parts = list(each)

@@ -72,7 +72,7 @@ class Flow(Generic[K, V]):
             "sink", lambda task: sink(task, str(node.topic), key, value, internal=True), name=f"{label}-sink",
             topic=topic,
         )  # fmt: skip
-        node.arguments = {"encodings": [encoding(key), encoding(value)]}
+        node.arguments = {"topic": topic, "encodings": [encoding(key), encoding(value)]}
         self._app.topology.internal[topic] = node, partitions
         return topic
 

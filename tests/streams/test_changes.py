@@ -37,7 +37,7 @@ def test_each_argument_of_each_operation_is_decided() -> None:
         for name in inspect.signature(each).parameters if name != "self"
     }  # fmt: skip
     assert {each for each in arguments if decided.isdisjoint({each, ("*", each[1])})} == set()
-    assert {each for each in decided if each[0] != "*"} <= arguments
+    assert {each for each in decided if each[0] != "*"} - arguments == set()
 
 
 class Deployed:

@@ -268,6 +268,8 @@ class Responses(Operator):
             field = self._key.encode(key)
             assert field is not None
             current.append(digest_of(field, self._value.encode(row)) == response.digest)
+            if not current[-1] and row is not None and (data := self._view.data(key)):  # its class may have changed
+                current[-1] = digest_of(field, data) == response.digest
             results.append(self._joiner.join(key, row, response.value) if current[-1] else None)
         await self.forward(records.with_values(results).where(current))
 

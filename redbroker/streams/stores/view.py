@@ -38,6 +38,10 @@ class View(Rows, Protocol):
     def get(self, key: Any) -> Valued | None:
         """The value of a key; None if the table does not have it."""
 
+    def data(self, key: Any) -> bytes | None:
+        """The bytes from which the value of a key is made, if one store has them."""
+        return None
+
     async def rows(self, records: Records) -> list[Valued | None]:
         """`load` and `get` for the key of each record."""
         await self.load([key for key in records.keys if key is not None])
@@ -63,6 +67,10 @@ class StoredView(View):
         field = self._encode(key)
         stored = None if field is None else self._store.get(field)
         return None if stored is None else Valued(self._decode(stored[TIME.size :]), *TIME.unpack_from(stored))
+
+    def data(self, key: Any) -> bytes | None:
+        stored = self._store.get(self._encode(key) or b"")
+        return stored and stored[TIME.size :]
 
     async def get_many(self, records: Records) -> list[Any]:
         fields = list(map(self._encode, records.keys))
@@ -90,6 +98,9 @@ class ChangedView(View):
         found = self._view.get(key)
         value = None if found is None else self._change(key, found.value)
         return None if found is None or value is None else Valued(value, found.time_ms)
+
+    def data(self, key: Any) -> bytes | None:
+        return self._view.data(key)
 
     async def get_many(self, records: Records) -> list[Any]:
         found = zip(records.keys, await self._view.get_many(records), strict=True)

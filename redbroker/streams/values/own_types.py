@@ -244,7 +244,7 @@ class Types:
     def orders(self) -> dict[str, list[str]]:
         """The fields of the classes that are stored without their names."""
         return {
-            name: list(getattr(kind, "_fields", None) or getattr(kind, "__struct_fields__", ()))
+            name: [*getattr(kind, "_fields", ()), *getattr(kind, "__struct_fields__", ())]
             for name, kind in self._types().items()
             if kind not in ALWAYS
             and (issubclass(kind, tuple) or getattr(getattr(kind, "__struct_config__", None), "array_like", False))

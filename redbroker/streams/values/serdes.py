@@ -55,6 +55,8 @@ def encode_json(value: Any, options: int | None = OPTIONS) -> bytes | None:
         data = orjson.dumps(value, None, options)
     except TypeError as error:
         if "64-bit" in str(error):
+            for each in value.values() if type(value) is dict else value if type(value) in (list, tuple) else ():
+                encode_json(each, options)  # raises for a date after such a number
             return _without_nan(to_json(value, inf_nan_mode="constants"))
         if "key must be str" in str(error):
             raise TypeError("a dict has a key that is not text, as JSON needs it. Fix: {str(key): …}") from None

@@ -32,7 +32,7 @@ def with_shape(value: Any, data: bytes, name_of: Callable[[type], str]) -> bytes
     """The JSON of a value, and its shape if it has one. `name_of` returns the name of a type that needs it."""
     if type(value) is not tuple:
         try:  # faster than a look at each item: `marshal` refuses other types, and begins a tuple with (
-            if b"(" not in marshal.dumps(value, 2) or orjson.loads(data) == value:
+            if b"(" not in marshal.dumps(value, 2) or data.find(b"[", 1) < 0 or orjson.loads(data) == value:
                 return data
         except ValueError:
             pass

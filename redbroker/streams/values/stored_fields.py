@@ -59,8 +59,9 @@ def checked(serde: Serde, name: str) -> Serde:
 
 def _compare(serde: Serde, name: str, data: bytes, value: Any) -> None:
     """Raise if a stored field is ignored while another one gets its default."""
+    kind: Any = type(value)
     try:
-        again = _writer(type(value))(value)
+        again = _writer(kind)(value)
     except Exception:
         again = b""
     if again == data:

@@ -31,7 +31,9 @@ async def test_what_gets_a_name_keeps_its_state_also_for_queries(valkey: Server)
     def version(*names: Any) -> RedBroker:
         app = shop(valkey)
         cards = app.global_table("cards", partitions=1, store=names[0])
-        paid = app.stream("orders", partitions=1).join(app.stream("payments"), max, within="1m", name=names[1])
+        paid = app.stream("orders", partitions=1).join(
+            app.stream("payments", partitions=1), max, within="1m", name=names[1]
+        )
         groups = paid.join(cards, lambda cents, card: card).group_by(lambda card: card, name=names[2])
         groups.windowed_by(tumbling("1m")).count(store=names[3])
         return app
@@ -45,22 +47,20 @@ async def test_what_gets_a_name_keeps_its_state_also_for_queries(valkey: Server)
 
 
 async def test_waiting_records_are_never_left_behind(valkey: Server) -> None:
-    shipped: list[str] = []
+    asked, shipped = list[str](), list[str]()
 
     def version(*, is_slow: bool = False, has_refunds: bool = False, has_topic: bool = True) -> RedBroker:
         app = shop(valkey)
         orders = app.stream("orders", partitions=1)
         if has_refunds:
             orders.filter(lambda order: False).repartition().peek(lambda order: shipped.append("refund")).to("refunds")
-        orders = orders.repartition() if has_topic else orders
-        orders.map_async(lambda order: asyncio.sleep(60 * is_slow, order)).peek(lambda order: shipped.append(order)).to(
-            "shipments"
-        )
+        orders = (orders.repartition() if has_topic else orders).peek(asked.append)
+        orders.map_async(lambda order: asyncio.sleep(60 * is_slow, order)).peek(shipped.append).to("shipments")
         return app
 
     async with version(is_slow=True) as app:
         await app.send("orders", "order")
-        await until(lambda: app.health()["streams"]["operations"]["repartition-1-source"]["records"], 10)
+        await until(lambda: asked, 10)
         with pytest.raises(KafkaError, match=r"the version before still runs\. Fix: stop"):
             await version(has_topic=False).__aenter__()
     with pytest.raises(KafkaError, match=r"while 1 records wait in it.*topic delete shop-repartition-1"):
