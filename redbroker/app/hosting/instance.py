@@ -137,7 +137,7 @@ class Instance:
         states = {each: each.health() for each in self.runners}
         running = self._sender.instance is self and self.failure is None
         return {
-            "healthy": running and all(each["state"] != "stuck" for each in states.values()),
+            "healthy": running and all(each["state"] not in ("stuck", "rejected") for each in states.values()),
             "failure": None if self.failure is None else str(self.failure),
             "subscriptions": [states[each] for each in self.handlers],
             "queues": [states[each] for each in self.jobs],

@@ -98,7 +98,7 @@ class AppMetrics(Collector):
     def _families(self, values: Values | None) -> list[Metric]:
         up = GaugeMetricFamily("redbroker_client_up", "1 if the app runs and its event loop responds.")
         up.add_metric((), float(values is not None))
-        healthy = GaugeMetricFamily("redbroker_client_healthy", "1 if no subscription has failed or is stuck.")
+        healthy = GaugeMetricFamily("redbroker_client_healthy", "1 if nothing has failed, is stuck, or cannot commit.")
         sent, failed = (
             CounterMetricFamily(f"redbroker_client_records_{name}", text, labels=("topic",))
             for name, text in (("sent", "Records stored."), ("failed", "Records that could not be delivered."))

@@ -60,6 +60,8 @@ PAUSE_S = 0.001
 """The pause after that, for each task upstream. So the requests need a small part of the time."""
 COMMIT_TIMEOUT_MS = 1_000
 RETRY_S = 0.1
+LOOK_S, REJECTED_S = 0.5, 5.0
+"""How often to look whether Redis rejects the writes of a task, and after how long the app is not healthy."""
 TaskName = tuple[str, int]
 
 
@@ -103,6 +105,7 @@ class StreamRunner(Runner, RebalanceListener):
         self._running: dict[TaskName, asyncio.Task[None]] = {}
         self._loading: dict[TopicPartition, asyncio.Task[None]] = {}  # partitions that wait for a schema
         self._stopping = False
+        self._problem: str | None = None  # why tasks cannot commit, and the way out
 
     async def run(self) -> None:
         """Process records until cancelled; then commit, and leave the group. Raises what stopped it.
@@ -124,6 +127,7 @@ class StreamRunner(Runner, RebalanceListener):
     def _start_tasks(self) -> list[asyncio.Task[None]]:
         self.consumer.subscribe(self._subtopologies, listener=self)
         steps = [self._read(), self._commit_regularly(), self._keep_topics(), self.sizes.measure_regularly()]
+        steps.append(self._watch_commits())
         if any(source.internal for each in self._subtopologies.values() for source in each.sources):
             steps += self._follow_upstream(), purge_regularly(self._connection.engine, self.tasks)
         return [self._supervisor.start(each) for each in steps]
@@ -145,7 +149,8 @@ class StreamRunner(Runner, RebalanceListener):
         events = ("records", "late", "skipped", "dead")
         return {
             "application": self.application_id,
-            "state": health.state,
+            "state": health.state if self._problem is None else "rejected",
+            "problem": self._problem,
             "tasks": len(tasks),
             "lag_records": health.lag_records + sum(len(each.inputs) for each in tasks),
             "lag_s": health.lag_s,
@@ -257,6 +262,22 @@ class StreamRunner(Runner, RebalanceListener):
             for task in self.tasks.values():
                 task.wake_for_markers()
             await self._commit_offsets(self.tasks.values())
+
+    async def _watch_commits(self) -> None:
+        """Say why tasks cannot commit, if that takes longer than a failover."""
+        loop = asyncio.get_running_loop()
+        worked_s = loop.time()
+        while True:
+            await asyncio.sleep(LOOK_S)
+            error = next(filter(None, (each.commits.error for each in self.tasks.values())), None)
+            if error is None:
+                if self._problem is not None:
+                    log.warning("The streams of %s continue.", self.application_id)
+                worked_s, self._problem = loop.time(), None
+            elif loop.time() - worked_s >= REJECTED_S:
+                is_new, self._problem = self._problem is None, _problem_of(error, self.application_id)
+                if is_new:
+                    log.error("%s", self._problem)
 
     async def _keep_topics(self) -> None:
         """Create deleted topics also if this process has no task: without topics, there are no partitions."""
@@ -414,6 +435,20 @@ class StreamRunner(Runner, RebalanceListener):
             names.append((subtopology.name, partition))
         await stop(*(self._running.pop(name, None) for name in names))
         return [task for name in names if (task := self.tasks.pop(name, None)) is not None]
+
+
+def _problem_of(error: KafkaError, application_id: str) -> str:
+    """What to do if Redis rejects the writes of tasks."""
+    fix = "`redbroker doctor` shows what Redis needs"
+    if "maxmemory" in error.message:
+        fix = (
+            f"raise maxmemory, or free memory. `redbroker memory` shows what fills it, and `redbroker streams describe"
+            f" {application_id}` the size of each store"
+        )
+    return (
+        f"The streams of {application_id} cannot store their results: {error.message.rstrip('.')}. They wait, and then"
+        f" continue by themselves, so a restart does not help. Fix: {fix}."
+    )
 
 
 def _closed(closing: asyncio.Task[None]) -> None:

@@ -83,6 +83,8 @@ class StoredTask:
         self._commit = script("commit_task")
         self._attempts = Attempts(f"The task {keys.stem.decode()} cannot commit")
         self.epoch = self.number = 0
+        self.error: KafkaError | None = None
+        """Why the commit is repeated now."""
 
     async def take(self, owner: str, producer_id: int) -> Taken:
         """Become the owner. The result is on as many copies as acks=all requires."""
@@ -108,12 +110,14 @@ class StoredTask:
                     self._commit, keys, words, replicas=replicas, timeout_ms=self._timeout_ms
                 )
                 if acked >= replicas:
+                    self.error = None
                     return
                 error = KafkaError(ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, "Too few copies have it.")
             except KafkaError as failure:
                 if not failure.retriable:
                     raise
                 error = failure
+            self.error = error
             await self._attempts.pause(error)
 
 

@@ -53,6 +53,8 @@ class Delivery:
         self._task: asyncio.Task[None] | None = None
         self.delivered = 0
         """Entries at the beginning of the outbox that are in their partitions."""
+        self.error: KafkaError | None = None
+        """Why the next ones are sent again now."""
 
     async def begin(self, outbox: list[bytes]) -> None:
         """Deliver what the owner before has left.
@@ -97,7 +99,7 @@ class Delivery:
             failed = await self._append(batches)
             if failed:
                 await asyncio.gather(*(self._repeat(partition, batches[partition]) for partition in failed))
-            self.delivered += len(entries)
+            self.delivered, self.error = self.delivered + len(entries), None
 
     async def _append(self, batches: dict[TopicPartition, list[bytes]]) -> dict[TopicPartition, KafkaError]:
         """Append batches. Returns the first error of each partition. Raises errors that only a person can solve."""
@@ -134,7 +136,7 @@ class Delivery:
                 error = failure
             if error is None:
                 return
-            attempts += 1
+            attempts, self.error = attempts + 1, error
             if attempts % EXPLAIN_AFTER == 0:
                 log.warning("The outputs of a stream task to %s wait: %s", partition, error)
             await asyncio.sleep(RETRY_S)

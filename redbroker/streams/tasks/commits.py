@@ -69,6 +69,11 @@ class Commits:
         return self._entries - self._delivery.delivered
 
     @property
+    def error(self) -> KafkaError | None:
+        """Why a commit or its outputs are repeated now."""
+        return self._stored.error or self._delivery.error
+
+    @property
     def can_trim(self) -> bool:
         """Whether the outbox has entries that are delivered."""
         return self._delivery.delivered > self._trimmed

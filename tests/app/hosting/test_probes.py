@@ -21,6 +21,7 @@ from redbroker.app.hosting.metrics import AppMetrics
 from redbroker.app.hosting.probes import routes, server, state
 from redbroker.settings.config import Settings, host_and_port
 from tests.support.apps import host_of, instance_of
+from tests.support.failures import configured
 from tests.support.programs import run_program
 from tests.support.servers import Server, free_port, wait_until
 from tests.support.warm_python import WARM
@@ -233,3 +234,28 @@ socket.create_server(("127.0.0.1", port)).close()
 
 def test_a_child_process_does_not_keep_the_port(valkey: Server) -> None:
     run_program(FORKS, valkey.url, str(free_port()), python=WARM)
+
+
+def test_an_app_whose_state_fills_redis_is_alive_but_not_ready_until_it_has_room(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("redbroker.app.streams.runner.LOOK_S", 0.02)
+    monkeypatch.setattr("redbroker.app.streams.runner.REJECTED_S", 0.2)
+    with Server() as redis:
+        service = Service(redis.url, application_id="shop")
+        rows = service.app.stream("rows", partitions=1).map(lambda size: "x" * size)
+        rows.to_table(store="rows").to_stream().map(len).to("sizes")
+        with service.running():
+            service.wait_for("ready")
+            used = int(redis.command("INFO", "memory").split(b"used_memory:")[1].split()[0])
+            with configured(redis, "maxmemory", str(used + 2_000_000)):
+                service.app.blocking.send("rows", 5_000_000, key="large")
+                service.wait_for("rejected", live=200)
+                problem = json.loads(service.get("/healthz")[1])["streams"]["problem"]
+                assert "OOM" in problem and "Fix: raise maxmemory" in problem and "restart does not help" in problem
+                assert not service.app.health()["healthy"]
+            service.wait_for("ready")
+            assert service.app.health()["streams"]["problem"] is None
+            assert redis.command("EXISTS", *redis.command("KEYS", "*store:rows")) == 1
+    assert caplog.messages.count(problem) == 1
+    assert "The streams of shop continue." in caplog.messages

@@ -18,7 +18,7 @@ LATE_S = 3.0
 
 
 class State(NamedTuple):
-    """`name`: starting, ready, unreachable, stuck, blocked or stopping."""
+    """`name`: starting, ready, unreachable, rejected, stuck, blocked or stopping."""
 
     name: str
     is_alive: bool = True
@@ -54,6 +54,8 @@ class Watch:
             return State("starting")
         if self._looked_s - self._replied_s > LATE_S:
             return State("unreachable")
+        if (self.health["streams"] or {}).get("state") == "rejected":  # handlers that send wait for Redis, too
+            return State("rejected")
         return State("ready") if self.health["healthy"] else State("stuck", is_alive=False)
 
     def _look(self) -> None:
