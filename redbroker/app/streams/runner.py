@@ -248,7 +248,7 @@ class StreamRunner(Runner, RebalanceListener):
             is_turn = began_s > all_s
             if is_turn:
                 all_s = began_s + UPSTREAM_IDLE_S
-            tasks = self.tasks.values()
+            tasks = [each for each in self.tasks.values() if is_turn or each.pause_s < UPSTREAM_IDLE_S]
             with contextlib.suppress(KafkaError):  # the next attempt follows
                 await self._upstream.refresh([each for each in tasks if each.waits_for_others or is_turn])
             await asyncio.sleep(max(BLOCKED_S, PAUSE_S * self._upstream.tasks))

@@ -62,6 +62,9 @@ BUFFERED_BYTES = 8 << 20
 """From so many waiting records, or bytes, of a topic on, its partition is paused."""
 BLOCKED_S = 0.005
 """Pause before a task that waits for one of its topics looks again whether there is more."""
+PATIENCE = 10
+"""A task that has waited so many times as long as a pause makes this pause. So it is hardly later, and asks rarely."""
+PAUSE_S = 0.1
 
 
 S = TypeVar("S", Store, Timers, WindowStore, References)
@@ -104,6 +107,7 @@ class Task:
         self._busy, self._abandoned = True, False
         self._wake_ms = math.inf
         self.is_blocked = False  # there are records, but none can be processed yet
+        self._blocked_at_s = math.inf  # since when
         self._failures, self._spans = failures or Failures(), spans
         self._cache = cache or CacheLimit()
         self._stores = 0  # that share the cache
@@ -237,6 +241,11 @@ class Task:
         """Whether something would be due, or records be processed, if other tasks were further."""
         return self.is_blocked or self.ahead.is_large or (bool(self.awaited) and self.is_held_back)
 
+    @property
+    def pause_s(self) -> float:
+        """How long a pause may be before it looks at the other tasks again."""
+        return max(0, asyncio.get_running_loop().time() - self._blocked_at_s) / PATIENCE
+
     def wake(self) -> None:
         """Look whether something is due now."""
         self._arrived.set()
@@ -328,7 +337,9 @@ class Task:
         self._arrived.clear()
         self.is_blocked = len(self.inputs) > 0
         if self.is_blocked:
-            on_blocked()
+            self._blocked_at_s = min(self._blocked_at_s, asyncio.get_running_loop().time())
+            if self.pause_s < PAUSE_S:  # later, the runner looks often enough by itself
+                on_blocked()
             await self._wait_for_others()
             return
         for topic, source in self.inputs.by_topic.items():
@@ -383,7 +394,7 @@ class Task:
                 if not isinstance(bounds, KafkaError):
                     source.ends_at(bounds.log_end_offset)
         with contextlib.suppress(TimeoutError):
-            async with timeout(BLOCKED_S):
+            async with timeout(min(PAUSE_S, max(BLOCKED_S, self.pause_s))):
                 await self._arrived.wait()
 
     def _read_limits(self) -> None:
@@ -558,7 +569,7 @@ class Task:
         return more
 
     def _accept(self) -> None:
-        self._before, self._dirty = None, True
+        self._before, self._dirty, self._blocked_at_s = None, True, math.inf
         for state in self._states.values():
             state.accept()
 

@@ -13,6 +13,7 @@ from redbroker import RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.streams.applications import Applications
 from redbroker.streams.tasks.task import Task
+from redbroker.streams.tasks.upstream import Upstream
 from tests.support.apps import instance_of
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -79,3 +80,34 @@ async def test_tasks_are_closed_for_the_version_that_has_started_last(
             )
         monkeypatch.setattr(Task, "close", closes)
     assert closed == [is_earlier, is_earlier]
+
+
+@pytest.mark.virtual_time
+async def test_tasks_that_wait_long_for_another_ask_rarely_and_continue_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    app, go, counts, asked = RedBroker(application_id="app"), asyncio.Event(), list[int](), list[str]()
+    find = Upstream._find
+
+    async def finds(upstream: Upstream, topic: str, reached: Any) -> Any:
+        asked.extend({topic} - reached.keys())
+        return await find(upstream, topic, reached)
+
+    async def slow(value: int) -> int:
+        if value == 0:
+            await go.wait()
+        return value
+
+    monkeypatch.setattr(Upstream, "_find", finds)
+    app.stream("in", partitions=2).map_async(slow).group_by(lambda _: "all").count().to_stream().peek(counts.append)
+    async with app.test():
+        for partition in 0, 1:
+            await app.send("in", partition, partition=partition, timestamp_ms=1_000)
+        found = []
+        for pause_s in 2, 9, 10:
+            asked.clear()
+            await asyncio.sleep(pause_s)
+            found.append(len(asked) / pause_s)
+        before = counts[:]
+        go.set()
+        await asyncio.sleep(1.3)
+        assert (before, counts) == ([], [1, 2])
+    assert found[1] <= 10 and found[2] <= 1.1
