@@ -32,9 +32,11 @@ class Sink(Operator):
     can go back, for example with live records of several tasks, and a change of a row must not pass the one before.
 
     keeps_order   the reader takes the records in the order in which they are sent. `Pipeline` decides it
+    ahead_ms      how far a record can be ahead of later ones, as a pair is of records without a partner. For the
+                  reader, it has a stream time that is so much earlier: otherwise it would close their windows
     """
 
-    keeps_order = True
+    keeps_order, ahead_ms = True, 0
 
     def __init__(self, task: TaskContext, topic: str, key: Serde, value: Serde, *, internal: bool = False) -> None:
         super().__init__()
@@ -55,8 +57,9 @@ class Sink(Operator):
             headers_of = with_content_types(records.values, values, headers_of)
         else:
             places_ms = self._outputs.in_order(self.topic, records.now_ms) if self.keeps_order else records.now_ms
-            if not places_ms == records.now_ms == records.times_ms:
-                headers_of = list(map(with_time, headers_of, records.times_ms, records.now_ms, places_ms))
+            now_ms = [max(0, each - self.ahead_ms) for each in records.now_ms] if self.ahead_ms else records.now_ms
+            if not places_ms == now_ms == records.times_ms:
+                headers_of = list(map(with_time, headers_of, records.times_ms, now_ms, places_ms))
         self._outputs.add(self.topic, self.partitions(records, keys), keys, values, records.times_ms, headers_of)
 
     def partitions(self, records: Records, keys: Sequence[bytes | None]) -> Iterable[TopicPartition]:

@@ -8,6 +8,7 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
 from redbroker.streams.operators.sink import Sink
+from redbroker.streams.operators.stream_join import StreamJoin
 from redbroker.streams.tasks.mixed import Mixed
 
 if TYPE_CHECKING:
@@ -36,12 +37,16 @@ class Pipeline:
         self.sinks: dict[str, int] = {}
         built = {}
         delayed: set[Operator] = set()  # their records come after later ones, and no store has seen that order
+        least: dict[Operator, int] = {}  # the delay of its promptest records: pairs of a join have none
         for node in subtopology.nodes:
             operator = built[node] = node.make(task)
             before = [built[parent] for parent in node.parents]
             for parent, port in zip(before, node.ports, strict=False):
                 parent.next.append(_counted(getattr(operator, port), node.name, task))
             self._delays[operator] = max((self._delays[each] + each.delay_ms for each in before), default=0)
+            least[operator] = min(
+                (least[each] + (0 if isinstance(each, StreamJoin) else each.delay_ms) for each in before), default=0
+            )
             if operator.delay_ms or (not node.stores and not delayed.isdisjoint(before)):
                 delayed.add(operator)
             if isinstance(operator, Sink) and operator.internal and node.topic is not None:
@@ -49,6 +54,7 @@ class Pipeline:
                 # Windows need delayed results at their own time. Version 0.7 would drop them as late at another one.
                 needs_time = operator in delayed or (node.feeds_windows and self._delays[operator] > 0)
                 operator.keeps_order = not needs_time
+                operator.ahead_ms = self._delays[operator] - least[operator] if node.feeds_windows else 0
         self.sources = {source.topic: built[source.node] for source in subtopology.sources}
         self.mixed = Mixed.find(subtopology, built, task)
         self.idle_ms = min((node.idle_ms for node in subtopology.nodes if node.idle_ms is not None), default=math.inf)

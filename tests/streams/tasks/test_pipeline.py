@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from datetime import timedelta
 from typing import Any
 
@@ -85,3 +86,22 @@ async def test_delayed_results_behind_a_store_keep_their_own_time_for_windows(
         assert instance_of(app).streams is not None
         operators = [each for task in instance_of(app).streams.tasks.values() for each in task._pipeline._delays]
         assert [each.keeps_order for each in operators if isinstance(each, Sink)] == [keeps_order]
+
+
+@pytest.mark.parametrize(("how", "partitions"), [("left", 1), ("outer", 3)])
+async def test_pairs_close_no_windows_that_records_without_a_partner_need(
+    app: RedBroker, how: Any, partitions: int
+) -> None:
+    """Behind internal topics, all tasks of the join have the same time."""
+    one, two = (app.stream(each, partitions=partitions) for each in "ab")
+    if partitions > 1:
+        one, two = one.repartition(), two.repartition()
+    joined, found = one.join(two, lambda a, b: "pair" if b else "alone", within="10s", how=how), dict[Any, int]()
+    counts = joined.group_by(lambda kind: kind).windowed_by(tumbling("5s")).final().count()
+    counts.peek(lambda window, count: found.update({(window.key, window.start_ms): count}))
+    times_ms = range(0, 24_000, 2_000)
+    async with app.test() as t:
+        for at in [*times_ms, 100_000]:
+            for topic in "ab" if at % 4_000 else "a":
+                await t.send(topic, 1, key=str(at), timestamp_ms=at)
+    assert found == Counter(("pair" if at % 4_000 else "alone", at - at % 5_000) for at in times_ms)
