@@ -121,6 +121,7 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
                           producer   producer id of the outputs
                           seen       largest time of a record        cause      "<time> <the record that has it>"
                           partitioner              which explains its keys, see streams/tasks/partitioners.py
+                          due        stream time of its next delayed results for an internal topic
                           in <topic>               next offset to read
                           epoch <topic>            leader epoch of the record before
                           order <topic>            which records after it are done, see streams/tasks/sorted_input.py

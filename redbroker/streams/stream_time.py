@@ -133,7 +133,8 @@ class StreamTime:
 
     def set_limit(self, limit: Limit) -> bool:
         """Set how far the tasks upstream were at one moment. Returns whether this task can go on now."""
-        if self._after(limit) <= self.limit_ms:
+        is_later = limit.slowest_ms == math.inf and limit.fastest_ms > self.sent_ms  # records can be ahead of it
+        if self._after(limit) <= self.limit_ms and not is_later:
             return False
         self._next = limit
         return True

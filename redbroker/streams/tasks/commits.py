@@ -8,6 +8,7 @@ There is only one commit at a time. While Redis stores it, the task processes th
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -17,6 +18,7 @@ from redbroker.engine.streams.stored_task import Changes, StoredTask
 from redbroker.streams.outputs.delivery import Delivery
 
 if TYPE_CHECKING:
+    from redbroker.base.errors import KafkaError
     from redbroker.engine import Engine
     from redbroker.engine.keys import TaskKeys
     from redbroker.streams.outputs.outputs import Outputs
@@ -80,11 +82,11 @@ class Commits:
 
     async def store(
         self, positions: Mapping[str, Position], orders: Mapping[str, str], time: StreamTime, outputs: Outputs,
-        sinks: Mapping[str, int],
+        sinks: Mapping[str, int], next_ms: float,
     ) -> int:  # fmt: skip
         """Begin a commit with everything that was accepted, as soon as the one before has ended. Returns its size.
 
-        `orders`: see `SortedInput`. `sinks`: see `Pipeline`.
+        `orders`: see `SortedInput`. `sinks`, `next_ms`: see `Pipeline`.
         """
         await self.until_stored()
         await self._delivery.catch_up()
@@ -97,6 +99,8 @@ class Commits:
         fields: list[Any] = ["time", time.now_ms, "seen", time.seen_ms]
         if cause := time.cause(time.seen_ms):
             fields += "cause", f"{time.seen_ms} {cause}"
+        if any(sinks.values()):
+            fields += "due", int(next_ms) if math.isfinite(next_ms) else -1
         for topic, (offset, epoch) in positions.items():
             fields += f"in {topic}", offset, f"epoch {topic}", epoch
         for topic, order in orders.items():

@@ -586,8 +586,9 @@ class Task:
             for topic, each in self.inputs.by_topic.items() if each.offset is not None
         }  # fmt: skip
         orders = {topic: order for topic, each in self.inputs.by_topic.items() if (order := each.order())}
-        nbytes = await self.commits.store(positions, orders, self.time, self.outputs, self._pipeline.sinks)
-        sent_ms = self.time.now_ms - max(self._pipeline.sinks.values(), default=0)
+        sinks = self._pipeline.sinks
+        nbytes = await self.commits.store(positions, orders, self.time, self.outputs, sinks, self._pipeline.next_ms)
+        sent_ms = self.time.now_ms - max(sinks.values(), default=0)
         self.ahead.add(sent_ms, self.outputs.count, self.outputs.nbytes)
         self.batch.nbytes += nbytes
         self._dirty = False

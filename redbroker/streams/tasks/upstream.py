@@ -176,18 +176,22 @@ class Upstream:
         names, replies = [f"sent {topic}", "cause", "commit", "delivered", *(f"in {each}" for each in topics)], []
         asked_s = min([self._now_s(), *(each.caught_up_s for each in before)])
         for task in tasks:
-            replies.append(storage.call(task.task, "HMGET", task.task, *names))
+            replies.append(storage.call(task.task, "HMGET", task.task, *names, "time", "due"))
             replies.append(storage.call(task.outbox, "LLEN", task.outbox))
         ends, *answers = await asyncio.gather(
             self._ends([(each, number) for number in numbers for each in topics]), *replies
         )
         found, is_done = Reached(), not any(each.behind for each in before)
         gets_more = any(reached[each.topic].behind for each in sender.sources if each.awaited)
+        coming_ms = max((reached[each.topic].fastest_ms for each in sender.sources if each.awaited), default=-1)
         for number, task in enumerate(tasks):
-            (sent, cause, commit, delivered, *stored), waiting = answers[2 * number : 2 * number + 2]
+            (sent, cause, commit, delivered, *stored, now, due), waiting = answers[2 * number : 2 * number + 2]
             found.causes |= read_cause(cause)
             sent_ms, offsets = int(sent or -1), [int(offset or 0) for offset in stored]
             until = ends[number * len(topics) : (number + 1) * len(topics)]
+            # Without records, it learns the time a bit later. If results are due then, that is work like a record.
+            offsets.append(now_ms := int(now or -1))
+            until.append(coming_ms if now_ms < int(due or -1) <= coming_ms else -1)
             if waiting or gets_more or not all(map(ge, offsets, until)):
                 found.working[number] = sent_ms
             if number in found.working or not is_done:

@@ -105,3 +105,13 @@ async def test_pairs_close_no_windows_that_records_without_a_partner_need(
             for topic in "ab" if at % 4_000 else "a":
                 await t.send(topic, 1, key=str(at), timestamp_ms=at)
     assert found == Counter(("pair" if at % 4_000 else "alone", at - at % 5_000) for at in times_ms)
+
+
+async def test_windows_wait_for_the_final_results_of_a_task_without_new_records(app: RedBroker) -> None:
+    found, of = list[int](), tumbling("1s")
+    counts = app.stream("a", partitions=3).group_by(str).windowed_by(of).final().count()
+    counts.group_by(lambda _: "all").windowed_by(of).final().count().peek(found.append)
+    async with app.test() as t:
+        for value, at in [*((each, 500) for each in range(9)), (0, 5_000)]:
+            await t.send("a", value, timestamp_ms=at)
+    assert found == [9]
