@@ -65,7 +65,7 @@ class Mixed:
             elif isinstance(join, TableLookup) and len(node.parents) > 1:  # not a global table
                 join.rows = JournalView(cast("View", join.rows), self._journal)
         self._ways = max(ways.values())
-        self._windows = [each.windows for node in before if isinstance(each := operators[node], TimeWindowAggregate)]
+        self.windows = [each.windows for node in before if isinstance(each := operators[node], TimeWindowAggregate)]
 
     @classmethod
     def find(cls, subtopology: Subtopology, operators: Mapping[Node, Operator], task: TaskContext) -> Mixed | None:
@@ -84,10 +84,10 @@ class Mixed:
 
     def end_of_part(self, now_ms: Sequence[int], first: int, next_ms: float) -> int:
         """Up to which record nothing is due that other branches could notice. `next_ms`: see `Pipeline`."""
-        if not self._windows:
+        if not self.windows:
             return len(now_ms)
         due_at, until_ms = self._task.time.due_at, next_ms
-        for each in self._windows:  # the part itself can open a window
+        for each in self.windows:  # the part itself can open a window
             starts, _ = each.starts([max(0, due_at(now_ms[first]) - each.grace_ms)])
             until_ms = min(until_ms, min(map(each.end_ms, starts), default=-math.inf) + each.grace_ms)
         later = (at for at in range(first + 1, len(now_ms)) if now_ms[at] >= until_ms <= due_at(now_ms[at]))

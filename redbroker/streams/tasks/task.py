@@ -485,7 +485,7 @@ class Task:
         self._record_ms = batch.now_ms[-1]
         for source, records in runs:
             self.counts.add(source.source.node.name, "records", len(records))
-        if (mixed := self._pipeline.mixed) and (len(runs) > 1 or (source.one_by_one and len(order) > 1)):
+        if (mixed := self._pipeline.mixed) and len(order) > 1 and (len(runs) > 1 or source.one_by_one or mixed.windows):
             last = 0
             while (first := last) < len(order):
                 await self._advance_before(batch.now_ms[first])

@@ -153,7 +153,7 @@ async def test_the_results_and_counts_are_those_of_one_record_at_a_time(
 ) -> None:
     if "fails" not in name:  # a batch that fails is divided until it has one record, which would hide a fault
         monkeypatch.delattr("redbroker.streams.tasks.task.divided")
-    for seed in seeds:
+    for seed in (*seeds, 7) if name == "final windows" else seeds:  # there, one topic closes two windows
         expected = await results_of(APPS[name], seed, 1)
         assert expected[0]
         assert await results_of(APPS[name], seed, (100, 7, 23)[seed % 3]) == expected, seed
