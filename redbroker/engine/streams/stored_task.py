@@ -39,8 +39,6 @@ LOST = frozenset({ErrorCode.PRODUCER_FENCED, ErrorCode.OUT_OF_ORDER_SEQUENCE_NUM
 
 
 HasTooMany = Callable[[Sequence[Mapping[bytes, bytes | None]]], bool]
-Written = tuple[dict[bytes, bytes | None], bytes, Any, bytes | None]
-"""The values of a store, a key, and its value before and after."""
 
 
 class Taken(NamedTuple):
@@ -129,12 +127,13 @@ class StateReads:
     """Reads the state of a task. While Redis is unreachable, calls wait.
 
     `has_too_many` returns whether a store should forget values that it has read, because they need too much memory.
-    While `written` is a list, stores add their changes to it.
+    While `written` is a list, stores add four items for each change: their values, the key, and its value before and
+    after. With a tuple for each, Python would collect garbage much more often.
     """
 
     def __init__(self, storage: Storage, keys: TaskKeys, has_too_many: HasTooMany) -> None:
         self.has_too_many = has_too_many
-        self.written: list[Written] | None = None
+        self.written: list[Any] | None = None
         self._storage, self._attempts = storage, Attempts(f"The task {keys.stem.decode()} cannot read its state")
 
     async def call(self, key: bytes, *command: Argument) -> Any:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.stores.store import MISSING
 from redbroker.streams.stores.view import Valued, View
 
 if TYPE_CHECKING:
-    from redbroker.engine.streams.stored_task import StateReads, Written
+    from redbroker.engine.streams.stored_task import StateReads
     from redbroker.streams.records import Records
 
 
@@ -35,17 +35,19 @@ def places_of(records: Records) -> list[int]:
 
 
 class Journal:
-    """`changes`: of all tables, in the order of their places."""
+    """The changes of all tables: `written` as in `StateReads`, and the place of each."""
 
     def __init__(self, reads: StateReads) -> None:
         self._reads = reads
-        self.changes: list[tuple[int, Written]] = []
+        self.places: list[int] = []
+        self.written: list[Any] = []
 
     def results(self, records: Records) -> None:
         """An operator has these results. If it is a table, it has written one value for each."""
-        if self._reads.written is not None:
-            self.changes += zip(places_of(records), self._reads.written, strict=True)
-            self.changes.sort(key=itemgetter(0))
+        if (written := self._reads.written) is not None:
+            assert len(written) == 4 * len(records.keys)
+            self.places += places_of(records)
+            self.written += written
             self._reads.written = None
 
 
@@ -53,7 +55,7 @@ class JournalView(View):
     """A table. For records, it undoes the changes of the batch, and repeats them between the reads."""
 
     def __init__(self, view: View, journal: Journal) -> None:
-        self._view, self._changes = view, journal.changes
+        self._view, self._journal = view, journal
 
     async def load(self, keys: Iterable[Any]) -> None:
         await self._view.load(keys)
@@ -62,25 +64,26 @@ class JournalView(View):
         return self._view.get(key)
 
     async def get_many(self, records: Records) -> list[Any]:
-        return await View.get_many(self, records) if self._changes else await self._view.get_many(records)
+        return await View.get_many(self, records) if self._journal.places else await self._view.get_many(records)
 
     async def rows(self, records: Records) -> list[Valued | None]:
-        if not self._changes:
+        if not (places := self._journal.places):
             return await self._view.rows(records)
-        undone, get, found = self._changes[::-1], self._view.get, []
-        for _, (values, field, before, _) in undone:
-            if before is MISSING:
-                del values[field]
+        values, fields, before, after = (self._journal.written[each::4] for each in range(4))
+        undone, get, found = sorted(range(len(places)), key=places.__getitem__)[::-1], self._view.get, []
+        for at in undone:
+            if before[at] is MISSING:
+                del values[at][fields[at]]
             else:
-                values[field] = before
+                values[at][fields[at]] = before[at]
         try:
             await self._view.load([key for key in records.keys if key is not None])
             for key, place in zip(records.keys, places_of(records), strict=True):
-                while undone and undone[-1][0] <= place:
-                    _, (values, field, _, after) = undone.pop()
-                    values[field] = after
+                while undone and places[undone[-1]] <= place:
+                    at = undone.pop()
+                    values[at][fields[at]] = after[at]
                 found.append(None if key is None else get(key))
         finally:
-            for _, (values, field, _, after) in reversed(undone):
-                values[field] = after
+            for at in reversed(undone):
+                values[at][fields[at]] = after[at]
         return found

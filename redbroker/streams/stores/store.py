@@ -62,7 +62,7 @@ class Store:
         if key not in self._undo:
             self._undo[key] = self.values.get(key, MISSING)
         if self._storage.written is not None:
-            self._storage.written.append((self.values, key, self.values.get(key, MISSING), value))
+            self._storage.written += self.values, key, self.values.get(key, MISSING), value
         self.values[key] = value
 
     # --- batches and commits: see `State` ------------------------------------------------------------------------

@@ -108,7 +108,7 @@ class Mixed:
                         records, _ = merged(parts)
                         await getattr(operator, parts[0][0])(records._replace(headers=[*map(tuple, records.headers)]))
         finally:
-            self._journal.changes.clear()
+            self._journal.places, self._journal.written = [], []
 
     async def _collect(
         self, node: Node, operator: Operator, parts: list[Part], waiting: dict[Node, list[Part]]
@@ -141,7 +141,7 @@ class Mixed:
 
 def merged(parts: Sequence[Part]) -> tuple[Records, list[str]]:
     """All records in the order of their places, and the port of each."""
-    ports = [port for port, records in parts for _ in records.keys]
+    ports = list(chain.from_iterable([port] * len(records.keys) for port, records in parts))
     if len(parts) == 1:
         return parts[0][1], ports
     columns: Any = zip(*(records for _, records in parts), strict=True)

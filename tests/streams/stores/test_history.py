@@ -27,7 +27,7 @@ def test_the_versions_of_a_row_are_stored_as_before() -> None:
 
 
 def new_history() -> tuple[Store, History]:
-    store = Store(mock.Mock(), b"store", is_new=True)
+    store = Store(mock.Mock(written=None), b"store", is_new=True)
     return store, History(store, 3_600_000, mock.Mock(limit_ms=math.inf))
 
 
