@@ -1,0 +1,347 @@
+"""The parts of which an app is made. Each declares its streams, and has the same results in a few lines of Python.
+
+A part sends its results to a topic of its own. They are read as facts about single records, such as "7 is in the window
+k1@2000/3000" or "7 has the partner 9". So a wrong result names a record.
+
+    a, b   streams        t, u   tables        g   a global table, whose rows never change
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, ClassVar, NamedTuple
+
+from redbroker import hopping, session, sliding, tumbling
+
+STREAMS, TABLES = ("a", "b"), ("t", "u", "g")
+IDLE_MS = 2_500
+ALONE = "alone"
+
+Fact = tuple[int, Any]
+"""The id of a record, and what a result says about it."""
+Outputs = Sequence[tuple[str, Any]]
+Source = Callable[[str], Any]
+
+
+class Written(NamedTuple):
+    """A record as its producer wrote it. `flaw`: see `cases.py`."""
+
+    id: int
+    topic: str
+    key: str
+    group: str
+    flaw: str
+    time_ms: int
+    timestamp_ms: int
+    value: bytes | None
+    partition: int
+    offset: int
+
+    def __repr__(self) -> str:
+        flaw = f", {self.flaw}" if self.flaw else ""
+        return f"<{self.id} at {self.name}: {self.key} in {self.group}, time {self.time_ms}{flaw}>"
+
+    @property
+    def name(self) -> str:
+        return f"{self.topic}:{self.partition}:{self.offset}"
+
+
+def used(value: Any) -> Any:
+    """The id of a value. It raises for a record without an amount."""
+    return None if value is None else value["id"] + 0 * value["cents"]
+
+
+def pair(one: Any, other: Any) -> list[Any]:
+    return [used(one), used(other)]
+
+
+def span(ms: int | None) -> timedelta | None:
+    return None if ms is None else timedelta(milliseconds=ms)
+
+
+def latest(outputs: Outputs) -> Outputs:
+    """The rows of a table with these changes."""
+    return [(key, value) for key, value in dict(outputs).items() if value is not None]
+
+
+def rows_of(records: Iterable[Written], topic: str) -> dict[str, Written]:
+    rows = {each.key: each for each in records if each.topic == topic}
+    return {key: each for key, each in rows.items() if each.value is not None}
+
+
+@dataclass(frozen=True)
+class Part:
+    """What all parts have.
+
+    moved        records get the key of their group, and so pass an internal topic
+    filtered     there are further operations without state, which change nothing
+    store_named  its state has a name; `topic_named`: its internal topics have one
+    """
+
+    ARGUMENTS: ClassVar[Mapping[str, Sequence[Any]]] = {"moved": (False, True, True)}
+    """What is drawn, and what a deploy changes."""
+    topics: ClassVar[tuple[str, ...]] = ("a",)
+    has_partners: ClassVar[bool] = False
+    """A function gets two records. If it raises, it is unknown which of them is bad."""
+
+    label: str
+    moved: bool = True
+    filtered: bool = False
+    store_named: bool = False
+    topic_named: bool = False
+
+    def declare(self, source: Source) -> Any:
+        """The stream or table of its results."""
+        raise NotImplementedError
+
+    def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
+        """Each result in plain Python: the records that it is made of, and the fact about them."""
+        raise NotImplementedError
+
+    def facts(self, outputs: Outputs) -> Iterator[Fact]:
+        """The facts in its topic."""
+        raise NotImplementedError
+
+    @property
+    def store(self) -> str | None:
+        return f"{self.label}-state" if self.store_named else None
+
+    def through(self, topic: str) -> str | None:
+        return f"{self.label}-{topic}" if self.topic_named else None
+
+    def stream(self, source: Source, topic: str = "a") -> Any:
+        """Except in joins, its values differ from those of the producer, and from those of other parts."""
+        label, records = self.label, source(topic)
+        if self.filtered:
+            records = records.filter(lambda value: True).map(lambda value: value)
+        if not self.has_partners:
+            records = records.map(lambda value: {**value, "part": label})
+        if not self.moved:
+            return records
+        return records.select_key(lambda value: value["group"]).repartition(name=self.through(topic))
+
+    def key_of(self, record: Written) -> str:
+        return record.group if self.moved else record.key
+
+
+def with_entry(value: Any, entries: list[Any]) -> list[Any]:
+    return [*entries, [used(value), value["part"], value["cents"]]]
+
+
+@dataclass(frozen=True)
+class Copy(Part):
+    """No state."""
+
+    def declare(self, source: Source) -> Any:
+        return self.stream(source).map(lambda value: [used(value), value["part"]])
+
+    def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
+        return (([each], (self.key_of(each), self.label)) for each in records)
+
+    def facts(self, outputs: Outputs) -> Iterator[Fact]:
+        return ((number, (key, label)) for key, (number, label) in outputs)
+
+
+@dataclass(frozen=True)
+class Total(Copy):
+    """All records of each key."""
+
+    ARGUMENTS: ClassVar = {**Part.ARGUMENTS, "ttl_ms": (None, 86_400_000)}
+    ttl_ms: int | None = None
+
+    def declare(self, source: Source) -> Any:
+        return self.stream(source).group_by_key().aggregate(list, with_entry, store=self.store, ttl=span(self.ttl_ms))
+
+    def facts(self, outputs: Outputs) -> Iterator[Fact]:
+        return ((number, (key, label)) for key, entries in latest(outputs) for number, label, _ in entries)
+
+
+def closing(entries: list[Any]) -> list[Any]:
+    """It raises for the result of a window that has a record of 0 cents."""
+    return [[number, label, 1 / cents] for number, label, cents in entries]
+
+
+@dataclass(frozen=True)
+class Window(Part):
+    """All records of each key and window."""
+
+    ARGUMENTS: ClassVar = {
+        **Part.ARGUMENTS, "kind": ("tumbling", "tumbling", "hopping", "session", "sliding"), "size_ms": (600, 1_000),
+        "grace_ms": (1_200, 5_000), "final": (False, True, True), "idle_ms": (None, IDLE_MS),
+    }  # fmt: skip
+    kind: str = "tumbling"
+    size_ms: int = 1_000
+    grace_ms: int = 1_200
+    final: bool = True
+    idle_ms: int | None = None
+
+    def declare(self, source: Source) -> Any:
+        kinds: dict[str, Any] = {"tumbling": tumbling, "hopping": hopping, "session": session, "sliding": sliding}
+        sizes = [self.size_ms, self.size_ms // 2] if self.kind == "hopping" else [self.size_ms]
+        windows = kinds[self.kind](*map(span, sizes), grace=span(self.grace_ms))
+        grouped = self.stream(source).group_by_key()
+        grouped = grouped.windowed_by(windows, late=f"{self.label}-late", idle=span(self.idle_ms))
+        lists = (grouped.final() if self.final else grouped).aggregate(
+            list, with_entry, merge=lambda one, other: one + other, store=self.store
+        )
+        return lists.map(closing) if self.final else lists
+
+    def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
+        by_key = defaultdict[str, list[Written]](list)
+        for each in records:
+            by_key[self.key_of(each)].append(each)
+        for key, own in by_key.items():
+            for start, end in self._windows(sorted(each.time_ms for each in own)):
+                last = end - (self.kind in ("tumbling", "hopping"))
+                if inside := [each for each in own if start <= each.time_ms <= last]:
+                    yield inside, (f"{key}@{start}/{end}", self.label)
+
+    def _windows(self, times_ms: Sequence[int]) -> set[tuple[int, int]]:
+        size = self.size_ms
+        if self.kind == "session":
+            starts = [one for one in times_ms if not any(one - size <= other < one for other in times_ms)]
+            ends = [one for one in times_ms if not any(one < other <= one + size for other in times_ms)]
+            return set(zip(sorted({*starts}), sorted({*ends}), strict=True))
+        if self.kind == "sliding":
+            return {(start, start + size) for each in times_ms for start in (each - size, each + 1)}
+        step = size // 2 if self.kind == "hopping" else size
+        return {(start, start + size) for each in times_ms for start in range(each - each % step, each - size, -step)}
+
+    def facts(self, outputs: Outputs) -> Iterator[Fact]:
+        rows = outputs if self.final else latest(outputs)
+        twice = [key for key, count in Counter(key for key, _ in rows).items() if count > 1]
+        assert not twice, f"{self.label}: windows have several final results: {twice}"
+        return ((number, (key, label)) for key, entries in rows for number, label, _ in entries)
+
+
+@dataclass(frozen=True)
+class Paired(Part):
+    """Results are pairs of records."""
+
+    has_partners: ClassVar = True
+    how: str = "inner"
+
+    def of_pair(self, *both: Written | None) -> tuple[Sequence[Written], Any]:
+        there = [each for each in both if each is not None]
+        return there, ALONE if len(there) == 1 else frozenset(each.id for each in there)
+
+    def facts(self, outputs: Outputs) -> Iterator[Fact]:
+        for _, both in outputs:
+            there = [each for each in both if each is not None]
+            yield from ((each, ALONE if len(there) == 1 else frozenset(there)) for each in there)
+
+
+@dataclass(frozen=True)
+class Join(Paired):
+    """Two streams. `swapped`: b is the left one."""
+
+    ARGUMENTS: ClassVar = {
+        **Part.ARGUMENTS, "how": ("inner", "left", "outer"), "before_ms": (900, 2_000), "after_ms": (900, 2_000),
+        "grace_ms": (1_200, 5_000), "swapped": (False, True), "idle_ms": (None, IDLE_MS),
+    }  # fmt: skip
+    topics: ClassVar = ("a", "b")
+    before_ms: int = 900
+    after_ms: int = 900
+    grace_ms: int = 1_200
+    swapped: bool = False
+    idle_ms: int | None = None
+
+    def declare(self, source: Source) -> Any:
+        left, right = (self.stream(source, each) for each in ("ba" if self.swapped else "ab"))
+        return left.join(
+            right, pair, how=self.how, before=span(self.before_ms), after=span(self.after_ms),
+            grace=span(self.grace_ms), idle=span(self.idle_ms), name=self.store,
+        )  # fmt: skip
+
+    def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
+        left, right = ([each for each in records if each.topic == name] for name in ("ba" if self.swapped else "ab"))
+        pairs = [
+            (one, other) for one in left for other in right
+            if self.key_of(one) == self.key_of(other)
+            and -self.before_ms <= other.time_ms - one.time_ms <= self.after_ms
+        ]  # fmt: skip
+        yield from (self.of_pair(*both) for both in pairs)
+        for each in {"inner": [], "left": left, "outer": left + right}[self.how]:
+            if not any(each in both for both in pairs):
+                yield self.of_pair(each)
+
+
+@dataclass(frozen=True)
+class Lookup(Paired):
+    """A stream, and the rows of a table at the time of each record. `waits`: for late rows, in a history."""
+
+    ARGUMENTS: ClassVar = {**Part.ARGUMENTS, "how": ("inner", "left"), "waits": (False, True)}
+    topics: ClassVar[tuple[str, ...]] = ("a", "t")
+    waits: bool = False
+
+    def declare(self, source: Source) -> Any:
+        grace = span(2_000 if self.waits else None)
+        return self.stream(source).join(source(self.topics[1]), pair, how=self.how, grace=grace, name=self.store)
+
+    def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
+        for each in records:
+            if each.topic == "a":
+                rows = rows_of((row for row in records if row.time_ms <= each.time_ms), self.topics[1])
+                if (row := rows.get(self.key_of(each))) or self.how == "left":
+                    yield self.of_pair(each, row)
+
+
+@dataclass(frozen=True)
+class GlobalLookup(Lookup):
+    """The same with a global table."""
+
+    ARGUMENTS: ClassVar = {**Part.ARGUMENTS, "how": ("inner", "left")}
+    topics: ClassVar = ("a", "g")
+
+
+@dataclass(frozen=True)
+class Rows(Paired):
+    """Two tables. `moved`: by a foreign key."""
+
+    ARGUMENTS: ClassVar = {**Part.ARGUMENTS, "how": ("inner", "left")}
+    topics: ClassVar = ("t", "u")
+
+    def declare(self, source: Source) -> Any:
+        on = (lambda row: row["group"]) if self.moved else None
+        joined = source("t").join(source("u"), pair, how=self.how, on=on, name=self.through("t")).to_stream()
+        return joined.filter(lambda value: True) if self.filtered else joined
+
+    def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
+        others = rows_of(records, "u")
+        for each in rows_of(records, "t").values():
+            if (other := others.get(self.key_of(each))) or self.how == "left":
+                yield self.of_pair(each, other)
+
+    def facts(self, outputs: Outputs) -> Iterator[Fact]:
+        return super().facts(latest(outputs))
+
+
+@dataclass(frozen=True)
+class Groups(Part):
+    """How often each row of a table is in each group: once, in its own."""
+
+    ARGUMENTS: ClassVar = {}
+    topics: ClassVar = ("t",)
+
+    def declare(self, source: Source) -> Any:
+        label = self.label
+
+        def counted(row: Any, counts: dict[str, int], by: int) -> dict[str, int]:
+            name = f"{used(row)} {label}"
+            return {each: count for each, count in {**counts, name: counts.get(name, 0) + by}.items() if count}
+
+        rows = source("t").filter(lambda row: True) if self.filtered else source("t")
+        return rows.group_by(lambda row: row["group"], name=self.through("t")).aggregate(
+            dict, lambda row, counts: counted(row, counts, 1), lambda row, counts: counted(row, counts, -1),
+            store=self.store,
+        )  # fmt: skip
+
+    def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
+        return (([each], (each.group, self.label, 1)) for each in rows_of(records, "t").values())
+
+    def facts(self, outputs: Outputs) -> Iterator[Fact]:
+        for group, counts in latest(outputs):
+            yield from ((int(name.split()[0]), (group, name.split()[1], count)) for name, count in counts.items())

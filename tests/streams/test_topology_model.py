@@ -1,0 +1,74 @@
+"""After a deploy, an outage, a reset, a wrong clock and a record that fails, nothing is wrong in silence.
+
+The results are those of plain Python, or the start is refused with a way out, or the loss is counted and logged. A
+harmless change is never refused. The parts are in `model/`:
+
+    cases.py draws a case of parts.py ─► world.py runs it ─► judge.py compares
+
+For many more cases: pytest -m long tests/streams/test_topology_model.py
+For half an hour:    MINUTES=30 pytest -s tests/streams/test_topology_model.py
+To repeat one:       CASE="clock 7" pytest -s tests/streams/test_topology_model.py
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+import time
+from collections import Counter
+
+import pytest
+
+from tests.streams.model.cases import THEMES, Case, case_of, case_with
+from tests.streams.model.judge import judge
+from tests.streams.model.world import World
+
+MINUTES, CASE = float(os.environ.get("MINUTES", 0)), os.environ.get("CASE", "")
+CLASSES = {
+    "the window of a join changes": ("deploy", "Join, another before_ms, how=left, several partitions"),
+}
+"""One case for each class of faults: its theme and its features."""
+
+
+def check(name: str, case: Case) -> Counter[str]:
+    """Run a case and judge it. Returns what has happened."""
+    world = World(case)
+    try:
+        judge(case, world.run())
+    except Exception as error:
+        error.add_note("\n".join(map(str, [name, case, *world.written, *world.seen.warnings])))
+        raise
+    return world.happened
+
+
+def check_drawn(theme: str, seed: int) -> Counter[str]:
+    return check(f'CASE="{theme} {seed}"', case_of(theme, seed))
+
+
+if MINUTES or CASE:
+
+    @pytest.mark.timeout(600 + 60 * MINUTES)
+    def test_drawn_cases() -> None:
+        if CASE:
+            print(check_drawn(CASE.split()[0], int(CASE.split()[1])))
+            return
+        end_s, themes, happened = time.monotonic() + 60 * MINUTES, itertools.cycle(THEMES), Counter[str]()
+        while time.monotonic() < end_s:
+            happened += check_drawn(next(themes), random.randrange(1 << 32)) + Counter(["cases"])
+        print(*(f"{count:6} {name}" for name, count in sorted(happened.items())), sep="\n")
+
+else:
+
+    @pytest.mark.parametrize("name", CLASSES)
+    def test_nothing_is_wrong_in_silence(name: str) -> None:
+        theme, features = CLASSES[name]
+        happened = check(name, case_with(theme, features))
+        assert happened["a deploy with records in internal topics"] or "hold" not in features
+
+    @pytest.mark.long
+    @pytest.mark.timeout(600)
+    @pytest.mark.parametrize("theme", THEMES)
+    def test_nor_in_many_more_cases(theme: str) -> None:
+        for seed in range(20):
+            check_drawn(theme, seed)
