@@ -45,6 +45,7 @@ class Clocks:
     def __init__(self, now_ms: Callable[[], int], after_max_ms: int, counts: Counts, *, is_shared: bool) -> None:
         self._now_ms, self._after_max_ms, self._counts = now_ms, after_max_ms, counts
         self._expects_future, self._is_shared = after_max_ms > AFTER_MAX_MS, is_shared
+        self._only_wrong_ms: int | None = None  # all records that were written since then had a wrong time
 
     def check(self, times_ms: Sequence[int]) -> None:
         """Raise ValueError if a record has no time, or one that is still far in the future."""
@@ -61,6 +62,7 @@ class Clocks:
         """The time to which some records of `runs` move the stream time. Raises ValueError as `check` did live."""
         jump_ms, noted_ms = min(AHEAD_MS, self._after_max_ms), self._now_ms() + NOTED_MS
         if max(times_ms) <= min(seen_ms + jump_ms, noted_ms):
+            self._only_wrong_ms = None
             return times_ms
         moves = list(times_ms)
         for place, time_ms in enumerate(times_ms):
@@ -69,6 +71,8 @@ class Clocks:
                     run = next(each for each in runs if each[0].source.topic == records[place].topic)
                     moves[place] = self._move(run, records[place], time_ms, seen_ms)
                 seen_ms = max(seen_ms, moves[place])
+            if moves[place] == time_ms:
+                self._only_wrong_ms = None
         return moves
 
     def _move(self, run: Run, record: ConsumerRecord, time_ms: int, seen_ms: int) -> int:
@@ -92,7 +96,11 @@ class Clocks:
             record_name(record.topic, record.partition, record.offset), time_text(time_ms), time_text(written_ms),
             "It counts, but closes no windows." if is_ignored else "It can make the records after it late.",
         )  # fmt: skip
-        return max(0, written_ms - AHEAD_MS) if is_ignored else time_ms  # so time goes on if all clocks are ahead
+        if not is_ignored:
+            return time_ms
+        self._only_wrong_ms = self._only_wrong_ms or written_ms
+        # Time goes on if all clocks are ahead. But one record does not move it: those around it can be old.
+        return written_ms - AHEAD_MS if written_ms - AHEAD_MS >= self._only_wrong_ms else max(0, seen_ms)
 
     def _check(self, time_ms: int, written_ms: int) -> None:
         if time_ms > written_ms + self._after_max_ms:
