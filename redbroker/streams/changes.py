@@ -67,6 +67,7 @@ RULES = (
     Rule("*: name store", "a store, group or join gets a name, or another number", "continues with its state"),
     Rule("*: store", "a store or a join of streams is added, removed, or gets another name than you gave it",
          "continues with a warning: a new one begins with the next record. That of a topic's table keeps its rows"),
+    Rule("", "a new store for the groups of a table that exists", "refused: it would subtract rows that it lacks"),
     Rule("stream table global_table: topic key value; join: other",
          "a store gets only other topics, another operation, or text instead of JSON", REFUSED),
     Rule("join: other", "other types on a side of a join", REFUSED, lambda old, new: old.has_state and new.has_state

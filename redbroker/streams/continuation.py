@@ -95,6 +95,9 @@ def _adopt_stores(before: Application, now: Application, warn: Callable[[str], N
             by = "store" if "ttl" in each.arguments or "final" in each.arguments else "name"
             anew = "" if each.is_whole or each.kind == "rows" else f"let it begin anew with another {by}=…, or "
             raise refused(now.id, f"{each.name!r} has {rule.change.replace('`', '')}", f"undo this, or {anew}")
+        if old not in used and any(was in used and one.name in each.rows for was, one in pairs):
+            problem = f"{each.name!r} is new, and would subtract rows of {_listed(each.rows)} that it has never added"
+            raise refused(now.id, problem, "group a copy that begins empty, .to_stream().to_table(store=…), or ")
         if each.has_state and (old not in used or not old.has_state) and not read.isdisjoint(each.origins):
             warn(
                 f"The store {each.name!r} goes on with the next record, and lacks those that were processed without it."

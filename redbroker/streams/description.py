@@ -77,6 +77,7 @@ class Holder(Described):
     before, after  the operations that lead to it, and those that get its records
     keys           a hash of its functions, and of those that make its keys and times
     sides          the origins of each input, and a hash of its operations
+    rows           for an aggregate of a grouped table: the stores that have the rows
     rivals         if it is unclear which one it was: their names
     """
 
@@ -94,6 +95,7 @@ class Holder(Described):
     keys: str
     sides: list[tuple[list[str], str]]
     arguments: dict[str, Any]
+    rows: list[str] = Field(default=[], exclude=True)
     rivals: list[str] = Field(default=[], exclude=True)
 
 

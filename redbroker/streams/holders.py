@@ -56,6 +56,13 @@ def holders_of(app: Application, other: Application) -> list[Holder]:
     def origins(name: str) -> list[str]:
         return sorted(str(each.topic) for each in around(name, parents) if not each.parents)
 
+    def rows(source: Operation) -> list[str]:
+        sender = parents[sinks[source.topic]][0] if source.topic in sinks else ""
+        if not sender or every[sender].operation != "group_by":
+            return []
+        until_stores = {name: [] if each.stores else parents[name] for name, each in every.items()}
+        return [each.named or each.stores[0] for each in around(sender, until_stores) if each.stores]
+
     found = []
     for part in app.parts:
         for each in part.operations:
@@ -73,7 +80,7 @@ def holders_of(app: Application, other: Application) -> list[Holder]:
                 else each.operation,
                 form=[] if is_topic else [part.name, *([store.window, store.key, store.value] if store else [])],
                 is_whole=each.operation == "answer" or (each.operation == "table" and len(before) == 2),
-                before=steps(before), after=steps(after), ends=ends_of(after),
+                before=steps(before), after=steps(after), ends=ends_of(after), rows=rows(first),
                 keys=_digest(steps(one for one in before if one.operation in MAKE_KEYS or one is each)) * has_code,
                 sides=[(origins(one), _digest(steps(around(one, parents)))) for one in each.parents],
                 arguments=each.arguments | {
