@@ -27,6 +27,22 @@ from tests.streams.model.world import World
 MINUTES, CASE = float(os.environ.get("MINUTES", 0)), os.environ.get("CASE", "")
 CLASSES = {
     "the window of a join changes": ("deploy", "Join, another before_ms, how=left, several partitions"),
+    "a new branch takes the number of an internal topic": (
+        "deploy",
+        "Copy, moved=True, topic_named=False, hold, then label=new, then moved=True, then topic_named=False",
+    ),
+    "a store gets a name": ("deploy", "Total, a store gets a name, one part"),
+    "a longer grace opens a window again": ("deploy", "Window, as first, then grace_ms=5000, final=True, one part"),
+    "a table gets further groups": ("deploy", "Groups, then Groups, then label=new, then store_named=True"),
+    "an outage is no idle time": ("outage", "Window, final=True, idle_ms=2500, hangs, several partitions"),
+    "a reset to a time keeps the rows": ("reset", "Lookup, reset to a time, several partitions"),
+    "a fast clock before an internal topic": ("clock", "Window, moved=True, old, 59 minutes ahead, several partitions"),
+    "a fast clock in its own partition": ("clock", "Window, moved=False, 12 minutes ahead, several partitions"),
+    "a record from the future in a replay": ("clock", "Total, 62 minutes ahead, in value, hours_pass"),
+    "a bad row in a group": ("failure", "Groups, no amount, dead-letter, several partitions"),
+    "a bad record in a join": ("failure", "Join, no amount, dead-letter, moved=False, how=outer"),
+    "a bad record behind an internal topic": ("failure", "Total, no amount, dead-letter, moved=True"),
+    "a closed window fails": ("failure", "Window, no cents, dead-letter, moved=True"),
 }
 """One case for each class of faults: its theme and its features."""
 

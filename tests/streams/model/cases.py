@@ -94,6 +94,7 @@ class Case:
         first = self.app[0]
         found = {type(first).__name__, *(f"{name}={value}" for name, value in vars(first).items()), self.on_failure}
         found |= {"several partitions" if self.partitions > 1 else "one partition", "live" if self.live else "old"}
+        found |= {"in value" if self.in_value else "in timestamp"}
         found |= {"one part" if len(self.app) == 1 else f"and {type(self.app[1]).__name__}"}
         for name, arguments in self.steps:
             found |= {"reset to a time" if name == "reset" and arguments[0] else name}

@@ -22,7 +22,7 @@ import orjson
 from redbroker.streams.timestamps import time_text
 from redbroker.wire.records import Record
 from tests.streams.model.cases import BEHIND, FAR_AHEAD, UNREADABLE, Case
-from tests.streams.model.parts import ALONE, STREAMS, Groups, Join, Part, Rows, Written
+from tests.streams.model.parts import ALONE, STREAMS, Groups, Join, Lookup, Part, Rows, Written
 from tests.streams.model.world import DEAD, END, Life, Seen
 
 CAN_BE_LATE = *BEHIND, "2 minutes ahead", *FAR_AHEAD
@@ -37,7 +37,7 @@ def judge(case: Case, seen: Seen) -> None:
     records = [each for each in seen.records if each.topic in topics]
     late = [judge_part(case, seen, life) for life in seen.lives.values()]
     judge_late(case, seen, records, [each for some in late for each in some])
-    judge_failures(seen, records)
+    judge_failures(case, seen, records)
 
 
 # --- results ---------------------------------------------------------------------------------------------------------
@@ -90,8 +90,12 @@ def judge_part(case: Case, seen: Seen, life: Life) -> list[Written]:
     newest = [expected(part, some) for some in (*inputs, [each for each in inputs[0] if each.id not in life.read])]
     if life.missed and isinstance(part, Groups):  # it may also begin with the rows that exist
         right.append(expected(part, good(each for each in seen.records if each.flaw not in UNREADABLE)))
+    unknown = found.keys() - {each.id for each in seen.records} - {END}
+    assert not unknown, f"{part.label}: results have records that the app should not read: {unknown}"
     late = []
     for record in seen.records:
+        if isinstance(part, Lookup) and record.topic not in STREAMS:  # its pairs are facts of the other record, too
+            continue
         own, choices = found[record.id], [each[record.id] for each in right]
         least = reduce(and_, choices) | reduce(and_, (each[record.id] for each in newest))
         if all(ALONE in each[record.id] for each in newest[:-1]) and not own and is_waiting(record, seen, life):
@@ -133,7 +137,7 @@ def can_be_late(case: Case, seen: Seen, life: Life, record: Written) -> bool:
 
 
 def moves_time(case: Case, seen: Seen, record: Written) -> bool:
-    """Whether a record is ahead, and counts as right. Hours later, only nine records behind it can show that it is not."""
+    """Whether a record is ahead, and counts as right. Hours later, only nine records behind it can show the flaw."""
     if record.flaw not in FAR_AHEAD:
         return record.flaw == "2 minutes ahead"
     behind = [each for each in seen.records if each.name.startswith(f"{record.topic}:{record.partition}:")]
@@ -162,7 +166,9 @@ def judge_late(case: Case, seen: Seen, records: Sequence[Written], late: Sequenc
     if any(not (seen.is_later and moves_time(case, seen, each)) for each in ahead):
         assert named, f"no warning names one of {ahead}"
     if ahead and late:
-        if len(ahead) > 1:  # a task stores only the last record that has moved its time; of others, the log has the time
+        if (
+            len(ahead) > 1
+        ):  # a task stores only the last record that has moved its time; others have only their time
             named |= {warning for warning in about_late for each in ahead if time_text(each.time_ms) in warning}
         assert any("too late" in each for each in named), f"no warning of late records names one of {ahead}"
 
@@ -170,7 +176,7 @@ def judge_late(case: Case, seen: Seen, records: Sequence[Written], late: Sequenc
 # --- records that fail -----------------------------------------------------------------------------------------------
 
 
-def judge_failures(seen: Seen, records: Sequence[Written]) -> None:
+def judge_failures(case: Case, seen: Seen, records: Sequence[Written]) -> None:
     """Each failure is counted and logged. Its dead letter is the record as its producer wrote it."""
     life = next(iter(seen.lives.values()))  # only an app with one part has functions that fail
     part, own = life.versions[-1], input_of(seen, life)
@@ -189,6 +195,7 @@ def judge_failures(seen: Seen, records: Sequence[Written]) -> None:
     windows = [fact for some, fact in part.results(good(own)) if fails(part, some)]
 
     waits_inside = part.moved and (isinstance(part, Join) or getattr(part, "waits", False))
+    waits_inside |= part.moved and case.on_failure != seen.on_failure
     waited = [each for each in possible if waits_inside and each.flaw not in UNREADABLE]
     if seen.on_failure == "dead-letter":
         dead, results = dead_letters(seen, possible, waited, may_have_results=bool(windows or late))
@@ -218,12 +225,13 @@ def dead_letters(
 ) -> tuple[Counter[Written], int]:
     """The records in the dead-letter topic, and how many results of windows are there.
 
-    `waited`: these can have waited in a join behind an internal topic. Then the letter has only their new key and value.
+    `waited`: these can have waited in a join behind an internal topic, or in this topic before there was a `dlq`. Then
+    the letter has their new key and value.
     """
     letters, dead, results = seen.topics[DEAD], Counter[Written](), 0
     assert seen.counts["dead"] == len(letters), f"{len(letters)} dead letters, but {seen.counts}"
     for letter in letters:
-        if inside := [each for each in waited if (each.group.encode(), each.value) == as_written(letter)[:2]]:
+        if inside := [each for each in waited if is_moved(each, letter)]:
             dead[inside[0]] += 1
             continue
         same = [each for each in possible if (each.key.encode(), each.value, each.id) == as_written(letter)]
@@ -235,6 +243,12 @@ def dead_letters(
         assert origin.startswith(same[0].name.replace(":", "/") + "/"), f"{same[0]} has the origin {origin}"
         dead[same[0]] += 1
     return dead, results
+
+
+def is_moved(record: Written, letter: Record) -> bool:
+    """Whether a letter has a record with the key of its group. A part may have added a field."""
+    fields = (record.value or b"?").removesuffix(b"}")
+    return letter.key == record.group.encode() and (letter.value or b"").startswith(fields)
 
 
 def as_written(letter: Record) -> tuple[bytes | None, bytes | None, int]:
