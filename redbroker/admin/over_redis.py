@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -85,8 +85,16 @@ class OverRedis(Cluster):
         return await self.engine.topics.ensure(name, creating=creating)
 
     async def delete_topic(self, name: str) -> None:
+        from redbroker.jobs.removed import end_results, unfinished_ids
+
+        owner, ids = None, list[str]()
+        with suppress(KafkaError):  # then they expire later
+            if (topic := self.engine.topics.get(name)) and (owner := await queue_with(self.engine, name)):
+                ids = await unfinished_ids(self.engine, topic, owner)
         async with self._changing_topic("delete topic", name):
             await self.engine.topics.delete(name)
+        with suppress(KafkaError):
+            await end_results(self.engine, owner or "", ids, "lost")
         for queue in {name, queue_of(name)}:
             await self._forget_queue(queue)
 

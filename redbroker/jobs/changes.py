@@ -70,7 +70,8 @@ class QueueChanges:
     @property
     def topics(self) -> list[Topic]:
         """The topics of its priorities that exist."""
-        return [*filter(None, map(self._engine.topics.get, level_names(self._queue)))]
+        found = filter(None, map(self._engine.topics.get, level_names(self._queue)))
+        return [each for each in found if self._engine.topics.configs.is_level(each.name, self._queue)]
 
     # --- cancel --------------------------------------------------------------------------------------------------
 

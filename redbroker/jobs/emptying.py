@@ -9,6 +9,7 @@ from redbroker.base.errors import raised
 from redbroker.base.types import portions
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.shares import AT_ONCE, HELD_MAX, Acknowledgement, ShareLimits
+from redbroker.jobs.removed import end_results, ids_in, offsets_in
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -27,12 +28,15 @@ async def skip_waiting(engine: Engine, topic: Topic, number: int, queue: str) ->
         at = min(at + STEP, log.high_watermark)
         got = await share.acquire(member, LIMITS, end=at, most=1, whole=True, begin=0, new_first=True)
         if own := sorted(each[:2] for each in got.ranges if not each.dead):
+            await end_results(engine, queue, await ids_in(engine, topic, number, [*offsets_in(own)]), "cancelled")
             await share.acknowledge(member, LIMITS, [Acknowledgement("accept", *each) for each in own])
         counted = await engine.status.count([(topic, number, first, last + 1) for first, last in own])  # no markers
         removed += sum(
             each.records if each else last - first + 1 for (first, last), each in zip(own, counted, strict=True)
         )
-    for some in portions([offset for first, last, *_ in held for offset in range(first, last + 1)], AT_ONCE):
+    for some in portions([*offsets_in(each[:2] for each in held)], AT_ONCE):
         outcomes = await asyncio.gather(*(share.change("cancel", offset, log.leader_epoch) for offset in some))
-        removed += outcomes.count("done")
+        done = [offset for offset, outcome in zip(some, outcomes, strict=True) if outcome == "done"]
+        await end_results(engine, queue, await ids_in(engine, topic, number, done), "cancelled")
+        removed += len(done)
     return removed

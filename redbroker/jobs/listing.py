@@ -28,7 +28,7 @@ from redbroker.engine.shares.delayed import APPENDED, Place
 from redbroker.engine.shares.reader import is_hidden
 from redbroker.engine.shares.shares import HeldRange
 from redbroker.jobs.activity import record_key, running_of
-from redbroker.jobs.changes import RECORD
+from redbroker.jobs.changes import RECORD, QueueChanges
 from redbroker.jobs.records import ID, OWN_ID, PRIORITIES, id_of, level_names, unique_of
 from redbroker.wire.records import decode_batch, iter_records, read_header
 
@@ -85,7 +85,7 @@ class Listing:
     def __init__(self, engine: Engine, queue: str, state: str, limit: int) -> None:
         self._engine, self._queue, self._state, self._limit = engine, queue, state, limit
         self._levels = level_names(queue)
-        topics = filter(None, map(engine.topics.get, self._levels))
+        topics = QueueChanges(engine, queue).topics
         self._partitions = [(topic, number) for topic in topics for number in range(topic.partitions)]
         self._read: tuple[SharePartition, range, dict[int, ConsumerRecord]] | None = None
 

@@ -11,11 +11,13 @@ import pytest
 
 from redbroker import RedBroker, Retry, SentJob
 from redbroker.admin.over_redis import OverRedis
-from redbroker.admin.queue_removal import empty_queue
+from redbroker.admin.queue_removal import delete_queue, empty_queue
 from redbroker.admin.queues import pause_queue, queue_snapshot
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.keys import ResultKeys
 from redbroker.engine.shares.delayed import Delayed
 from redbroker.engine.shares.results import Results
+from redbroker.engine.shares.shares import ShareLimits
 from redbroker.jobs.changes import QueueChanges
 from redbroker.jobs.listing import list_jobs
 from redbroker.operations.dead_letters.resending import Selection, resend
@@ -203,3 +205,88 @@ async def test_a_new_job_gets_the_text_of_one_that_is_half_cancelled(
 async def test_two_processes_store_a_schedule_with_different_priorities_at_once(mails: Mails) -> None:
     await asyncio.gather(*(mails.send("0", every="1h", unique="a", priority=each) for each in ("high", "low")))
     assert len((await mails.snapshot())["schedules"]) == 1
+
+
+async def test_the_sender_of_a_job_follows_it_after_a_redrive(mails: Mails) -> None:
+    sent = await mails.send("fails", result=True)
+    await asyncio.sleep(11)
+    await mails.send("3")
+    await mails.redrive()
+    assert (await sent.status()).state == "waiting"
+    assert await sent.cancel()
+
+
+async def test_a_dead_letter_that_a_producer_sends_again_is_retrying_between_its_attempts(
+    mails: Mails, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent = await mails.send("fails", result=True)
+    await asyncio.sleep(11)
+    monkeypatch.setattr(Results, "reopen", lambda *_, **__: asyncio.sleep(0))  # as through the Kafka port
+    await mails.redrive()
+    assert await mails.state(sent, 1) == ("retrying", 1)
+    assert await sent.cancel()
+    assert await mails.state(sent, 20) == ("cancelled", 1)
+    assert len(mails.ran) == 3
+
+
+async def test_a_dead_letter_returns_to_its_queue_although_its_headers_were_passed_on(mails: Mails) -> None:
+    await mails.send("fails", headers={"redbroker-attempt": "1", "redbroker-origin": "mails.low/0/0/0"})
+    await asyncio.sleep(11)
+    await mails.redrive()
+
+
+async def test_jobs_are_cancelled_if_their_queue_is_emptied(mails: Mails) -> None:
+    jobs = [await mails.send("fails", unique=unique, result=True) for unique in (None, "a")]
+    await asyncio.sleep(1)
+    await pause_queue(cluster := OverRedis(mails.app.connection.engine), "mails")
+    await asyncio.sleep(1)
+    jobs += [await mails.send("0", priority=each, result=True) for each in ("high", "normal")]
+    assert await empty_queue(cluster, "mails") == 4
+    await mails.send("0", unique="a")
+    assert [(await mails.state(each))[0] for each in jobs] == ["cancelled"] * 4
+
+
+async def test_the_results_of_a_deleted_queue_expire_soon(valkey: Server) -> None:
+    async with (mails := Mails(valkey.url)).app.sending():
+        engine = mails.app.connection.engine
+        jobs = [await mails.send("0", delay=delay, result=True) for delay in (None, None, "9d")]
+        await engine.shares.of(engine.topics.all()["mails"], 0, "mails").acquire("dead", ShareLimits(), end=1, most=1)
+        await engine.results.note(jobs[0].id, lock_ms=60_000)
+        assert await jobs[0].cancel()
+        await delete_queue(OverRedis(engine), "mails")
+        assert [(await mails.state(each))[0] for each in jobs] == ["cancelled", "failed", "failed"]
+        for key in (ResultKeys(engine.settings.key_prefix, each.id).result for each in jobs):
+            assert 0 < await engine.storage.call(key, "PTTL", key) <= 3_600_000
+
+
+async def test_a_queue_that_is_named_as_a_priority_is_another_one(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    low, mails = app.queue("mails.low", value=str), app.queue("mails", value=str)
+    async with app.sending():
+        engine = app.connection.engine
+        for queue in (low, mails):
+            await queue.send("news", every="1h", unique="news")
+        await low.send("0", unique="a")
+        assert await QueueChanges(engine, "mails").cancel("a") == "unknown"
+        assert not (await list_jobs(engine, "mails", "waiting"))["jobs"]
+        for name in ("mails.low", "mails"):
+            assert [each["topic"] for each in (await queue_snapshot(OverRedis(engine), name))["schedules"]] == [name]
+
+
+async def test_dead_letters_count_in_a_topic_with_its_own_name(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    mails = app.queue("mails", value=str, retry=Retry(attempts=1), dlq="failed")
+
+    @mails.worker
+    async def work(value: str) -> None:
+        raise ValueError
+
+    async with app:
+        await mails.send("0")
+        await asyncio.sleep(1)
+        assert (await queue_snapshot(OverRedis(app.connection.engine), "mails"))["dead_letters"] == 1
+
+
+async def test_a_name_that_is_not_utf_8_can_be_in_the_audit_log(mails: Mails) -> None:
+    _, (_, note) = mails.app.connection.engine.changes.note("cancel job", job="a\udcff")
+    assert b'"job":"a?"' in note

@@ -28,7 +28,6 @@ from redbroker.base.logs import text_or_base64
 from redbroker.base.types import portions
 from redbroker.engine.log.log import values
 from redbroker.engine.log.offset_ranges import load_resent
-from redbroker.engine.metadata.configs import dlq_of
 from redbroker.security.rights import Right
 from redbroker.wire.records import iter_records
 
@@ -81,12 +80,13 @@ async def rows_of(engine: Engine, names: Collection[str], asked: Question) -> li
 async def snapshot(engine: Engine, asked: Question) -> dict[str, Any] | None:
     """The current state of a queue."""
     from redbroker.jobs.activity import functions_of
+    from redbroker.jobs.changes import QueueChanges
     from redbroker.jobs.timetable import times_of
 
     name = asked.name
     if not await exists(engine, name) or (seen := await groups.snapshot(engine, asked)) is None:
         return None
-    topics = [*filter(None, map(engine.topics.get, topic_names(engine.topics.all(), name)))]
+    topics = QueueChanges(engine, name).topics
     schedules = [
         {"name": key, "topic": topic.name, "every": every, "tz": tz, "next_ms": each.next_ms}
         for topic in topics
@@ -128,10 +128,11 @@ async def _next_delayed(engine: Engine, topics: Collection[Topic]) -> list[dict[
 async def _row(engine: Engine, seen: Mapping[str, Any], asked: Question) -> dict[str, Any]:
     """The row of a queue, from the snapshot of its group."""
     name = seen["group"]
+    dlq = engine.topics.configs.letters_of(name)
     return {
         "queue": name,
         **{state: sum(row[state] for row in seen["partitions"]) for state in groups.BACKLOG},
-        "dead_letters": await _dead_letters(engine, dlq_of(name)) if asked.sees_topic(dlq_of(name)) else None,
+        "dead_letters": await _dead_letters(engine, dlq) if asked.sees_topic(dlq) else None,
         "workers": len(seen["members"]), "oldest_s": seen["lag_s"], "paused": engine.topics.configs.is_paused(name),
         "error": None,
     }  # fmt: skip

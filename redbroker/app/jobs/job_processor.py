@@ -228,7 +228,9 @@ class JobProcessor:
                 return
             record, error = record._replace(value=record.value.batch), record.value
         self._chain.failed(record, error)
-        before = origin_of(record)._replace(attempts=attempts - 1)
+        if (before := origin_of(record)).topic != record.topic:  # by headers that were passed on: no place to resend it
+            before = origin_of(record._replace(headers=()))
+        before = before._replace(attempts=attempts - 1)
         if self._queue.dlq is not None:
             await send_to_dlq(self._sender, self._queue.dlq, record, error, self._queue.name, before, self._tracebacks)
         else:

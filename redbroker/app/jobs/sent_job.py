@@ -147,6 +147,8 @@ class SentJob(Generic[R]):
         self._queue, self._function = self._queue or job.queue, self._function or origin.function
         if job.cancel and job.value is None and not job.is_running:  # its process has stopped, and no other begins it
             job = job._replace(value=no_result(self.id, self._queue, "cancelled"))
+        if job.sent:
+            self._awaited = None  # after a redrive, it has another place
         if not origin.topic or (job.value is not None and not job.cancel):  # `_cancel` may have to be finished
             return job, origin, None
         topic = engine.topics.get(origin.topic)
@@ -156,7 +158,7 @@ class SentJob(Generic[R]):
         if topic is None or str(topic.id) != origin.topic_id:
             return job._replace(value=job.value or no_result(self.id, job.queue, "lost")), origin, None
         place = Place(topic, origin.partition, self.id, origin.offset, origin.unique)
-        self._awaited = self._awaited or AwaitedJob(self._running_app(), job.queue, place, is_new=True)
+        self._awaited = AwaitedJob(self._running_app(), job.queue, place, is_new=True)
         return job, origin, place
 
     async def _instead(self) -> bytes | None:

@@ -1,4 +1,4 @@
-"""The search field at the top of all pages: finds topics, groups and stream applications by a part of their name.
+"""The search field at the top of all pages: finds queues, topics, groups and streams by a part of their name.
 
 The page for unknown addresses offers the similar ones.
 """
@@ -62,12 +62,14 @@ async def not_found(request: Request, sentence: str) -> Response:
 async def links(
     request: Request, name: str, choose: Callable[[str, list[str]], list[str]]
 ) -> list[tuple[str, str, str]]:
-    """Return the URL, kind and name of chosen topics, applications and groups, of those that the visitor may see."""
+    """Return the URL, kind and name of chosen queues, topics, applications and groups that the visitor may see."""
     engine, visitor = console_of(request).engine, visitor_of(request)
     await engine.topics.reload()
     topics = [each for each in sorted(engine.topics.all()) if visitor.sees_topic(each)]
-    groups = [each.name for each in sorted(await engine.groups.list()) if visitor.sees_group(each.name)]
-    found = [(f"/topics/{each}", "topic", each) for each in choose(name, topics)]
+    listed = [each for each in sorted(await engine.groups.list()) if visitor.sees_group(each.name)]
+    groups, queues = [each.name for each in listed], {each.name for each in listed if each.type == "share"} & {*topics}
+    found = [(f"/queues/{each}", "queue", each) for each in choose(name, sorted(queues))]
+    found += [(f"/topics/{each}", "topic", each) for each in choose(name, topics)]
     applications = choose(name, list(await visible_applications(request)))
     found += [(f"/stream?{urlencode({'name': each})}", "stream application", each) for each in applications]
     return found + [(f"/group?{urlencode({'name': each})}", "group", each) for each in choose(name, groups)]

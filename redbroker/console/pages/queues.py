@@ -18,7 +18,6 @@ from redbroker.console.faults import sentence_of
 from redbroker.console.forms import form_of
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
-from redbroker.engine.metadata.configs import dlq_of
 from redbroker.jobs.activity import running_of
 from redbroker.jobs.listing import STATES, list_jobs
 
@@ -40,6 +39,7 @@ async def queues(request: Request) -> Response:
     cluster, listing = cluster_of(request), Listing(request, QUEUES_MAX)
     names = await admin.queue_names(cluster)
     rows = await rows_of(cluster.engine, listing.page(filter(listing.fits, names)), _question(request))
+    dlq_of = cluster.engine.topics.configs.letters_of
     return page(request, "queues/queues.html", rows=rows, listing=listing, total=len(names), dlq_of=dlq_of)
 
 
@@ -55,7 +55,8 @@ async def queue(request: Request, refused: str = "") -> Response:
     if (seen := await snapshot(engine, _question(request, name))) is None:
         raise await admin.not_found(cluster_of(request), name)
     values: dict[str, Any] = {
-        "queue": seen, "state": state, "states": STATES, "dlq": dlq_of(name), "refused": refused, "done": DONE,
+        "queue": seen, "state": state, "states": STATES, "refused": refused, "done": DONE,
+        "dlq": engine.topics.configs.letters_of(name),
         "reads": all(visitor.allows(Right.READ_TOPIC, each) for each in topics),
         "may": {
             change: all(visitor.changes(*each) for each in admin.rights_for(change, name, topics)) for change in DONE

@@ -102,7 +102,10 @@ class Changes:
         """
         if not self.author:
             return (), ()
-        texts = {name: str(value)[:DETAIL_CHARACTERS_MAX] for name, value in details.items()}
+        texts = {
+            name: str(value)[:DETAIL_CHARACTERS_MAX].encode(errors="replace").decode()
+            for name, value in details.items()
+        }
         note = orjson.dumps({"author": self.author, "api": self.api, "change": change} | texts)
         return (self._keys.unlogged,), (UNLOGGED_MAX - 1, note)
 

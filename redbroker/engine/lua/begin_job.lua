@@ -1,14 +1,14 @@
 -- begin_job: notes that an attempt at a job begins, unless the job was cancelled.
 --
--- A cancelled job gets `if_cancelled` as its result, for `keep_ms`. A job that had failed loses its error: its dead
--- letter was sent again. The job counts as running for `lock_ms`, see change_job.lua.
+-- A cancelled job gets `if_cancelled` as its result, for `keep_ms`. A job that had failed loses its error and its
+-- place: its dead letter was sent again. The job counts as running for `lock_ms`, see change_job.lua.
 --
 -- KEYS     result
 -- ARGV     queue attempt lock_ms:int ttl_ms:int keep_ms:int if_cancelled
 -- RETURNS  cancelled
 -- USES     clock share_ranges allow_when_full
 
-local value, cancel = unpack(redis.call('HMGET', result, 'value', 'cancel'))
+local value, cancel, sent = unpack(redis.call('HMGET', result, 'value', 'cancel', 'sent'))
 allow_when_full(result) -- finished jobs leave Redis
 if cancel then
   redis.call('HSET', result, 'value', value or if_cancelled)
@@ -17,7 +17,10 @@ if cancel then
   return 1
 end
 if value and string.sub(value, 1, 1) ~= '!' then return 0 end -- it has succeeded, but was not acknowledged
-if value and attempt == '1' then redis.call('HDEL', result, 'error') end
+if value and attempt == '1' then
+  redis.call('HDEL', result, 'error')
+  if sent then redis.call('HSET', result, 'sent', (string.gsub(sent, '"topic":"[^"]*"', '"topic":""', 1))) end
+end
 redis.call('HDEL', result, 'value', 'progress')
 redis.call('HSET', result, 'queue', queue, 'attempt', attempt, 'until', string.format('%.0f', clock() + lock_ms))
 redis.call('PEXPIRE', result, ttl_ms)

@@ -96,6 +96,14 @@ class Configs:
         """Whether the SDK has stored the configs of a group for a job queue. Versions up to 0.7 stored no `KEEP`."""
         return KEEP in self.of_group(group) or self.of_group(group).items() >= OF_QUEUES.items()
 
+    def is_level(self, topic: str, queue: str) -> bool:
+        """False if a topic that is named as a priority of this queue is that of another one, such as `mails.low`."""
+        return topic == queue or not self.is_queue(topic)
+
+    def letters_of(self, queue: str) -> str:
+        """The name of the dead-letter topic of a job queue."""
+        return self.of_group(queue).get(DLQ) or dlq_of(queue)
+
     def keep_of(self, topic: str) -> tuple[str, int] | None:
         """The job queue of a topic, and how long it keeps finished jobs. None if no app has stored that."""
         for queue in (topic, queue_of(topic)):

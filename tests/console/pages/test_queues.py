@@ -39,6 +39,7 @@ def test_queues_are_listed_with_their_jobs(site: Site) -> None:
     assert 'href="/dead-letters/mails.dlq"' in site.get("/queues").text
     assert "reports" not in site.text("/queues?q=MAIL")
     assert site.get("/group?name=reports").status_code == 200
+    assert 'href="/queues/reports"' in site.get("/find?name=repo").text
 
 
 async def fail(connection: Connection) -> None:

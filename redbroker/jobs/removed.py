@@ -1,0 +1,76 @@
+"""Ends the results of jobs that are removed together. Otherwise they would stay for weeks, or for ever if cancelled."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import ConsumerRecord, portions
+from redbroker.engine.log.log import Read
+from redbroker.engine.shares.results import TTL_MS
+from redbroker.engine.shares.shares import AT_ONCE
+from redbroker.jobs.origin import Origin, no_result
+from redbroker.jobs.records import OWN_ID, id_of, wants_result
+from redbroker.wire.records import decode_batch, read_header
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.metadata.topic import Topic
+
+READ_BYTES = 1 << 18
+DELETED_MAX = 2_000
+"""Of so many jobs in a topic, the results end when it is deleted: that must be fast, however many there are."""
+
+
+async def ids_in(engine: Engine, topic: Topic, number: int, offsets: Sequence[int]) -> list[str]:
+    """The ids of the jobs with `result=` at these sorted offsets, as far as they can be read."""
+    found, wanted, at = list[str](), set(offsets), 0
+    shape, most = (ConsumerRecord, (topic.name, number), (-1,)), engine.settings.frame_bytes_max
+    while at < len(offsets):
+        [result] = await engine.log.read([Read(topic, number, offsets[at], READ_BYTES)], max_bytes=READ_BYTES)
+        if isinstance(result, KafkaError) or not result.batches:
+            break
+        for each in result.batches:
+            if (after := bisect_left(offsets, each.next_offset, at)) > at:
+                with contextlib.suppress(KafkaError):
+                    jobs = decode_batch(each.batch, read_header(each.batch), each.base_offset, shape, bytes_max=most)
+                    found += [id_of(job) for job in jobs if job.headers and job.offset in wanted and wants_result(job)]
+            at = after
+    return found
+
+
+def offsets_in(ranges: Iterable[tuple[int, int]]) -> Iterator[int]:
+    """All offsets from each first to each last one."""
+    return (offset for first, last in ranges for offset in range(first, last + 1))
+
+
+async def unfinished_ids(engine: Engine, topic: Topic, queue: str) -> list[str]:
+    """The ids of some unfinished jobs of each partition: the first ones in its log, and the first delayed ones."""
+    found, most = list[str](), max(1, DELETED_MAX // topic.partitions)
+    for number in range(topic.partitions):
+        share = engine.shares.of(topic, number, queue)
+        start = (await engine.log.partitions.confirmed_state(share.partition)).log_start_offset
+        held = [(max(start, first), last) for first, last, *_ in await share.held(start, most)]
+        new = max(start, (await share.describe()).next_offset)
+        found += await ids_in(engine, topic, number, [*islice(offsets_in([*held, (new, new + most)]), most)])
+        found += [id for _, id in await engine.delayed.after(topic, number, 0, "", most)]
+    return found
+
+
+async def end_results(engine: Engine, queue: str, ids: Iterable[str], reason: str) -> None:
+    """Store one of `REASONS` as the result of these jobs, unless they have ended. Raises KafkaError."""
+
+    async def end(id: str) -> None:
+        job = await engine.results.read(id)
+        if job is not None and job.queue == queue and (job.value is None or job.cancel):
+            value = job.value or no_result(id, queue, "cancelled" if job.cancel else reason)
+            keep_ms = max(TTL_MS, Origin.of(job).keep_ms)
+            await engine.results.store(id, value, keep_ms, cancelled=reason == "cancelled")
+
+    for some in portions([*filter(OWN_ID.fullmatch, ids)], AT_ONCE):
+        await asyncio.gather(*map(end, some))
