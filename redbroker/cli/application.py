@@ -110,8 +110,8 @@ def _root(
         _login(
             "--bootstrap-server",
             "HOST:PORT",
-            "Use the Kafka port instead of Redis: for topic, produce, consume, group, lag, dlq, transaction, user, acl,"
-            " quota and memory.",
+            "Use the Kafka port instead of Redis: for topic, produce, consume, group, lag, dlq, queue, transaction,"
+            " user, acl, quota and memory.",
         ),
     ] = None,
     kafka_username: Annotated[str | None, _login("--user", "NAME", "Log in there as this user, with TLS.")] = None,

@@ -141,7 +141,8 @@ def cancel(
 ) -> None:
     """Cancel a job, or delete a schedule. A job that runs can only be stopped if it was sent with result=.
 
-    A schedule in the code of an app comes back when the app starts: first remove it there.
+    A function in a thread goes on until it asks whether it is cancelled, or until its process stops. A schedule in the
+    code of an app comes back when the app starts: first remove it there.
     """
     settings = redis_first(storage)
     if not confirm(f"cancel {job} of queue {name}", yes=yes, dry_run=dry_run):

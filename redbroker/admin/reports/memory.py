@@ -31,7 +31,7 @@ OUTBOX = "(outbox)"
 SCANNED_MAX, PAGE_KEYS, PARTITIONS_FEW = 20_000, 250, 1_000
 KINDS = {
     "records": ("records", "Tiered storage moves older records to a bucket."),
-    "jobs": ("jobs", "Finished jobs are deleted. If many wait, start more processes for the queue."),
+    "jobs": ("jobs", "Finished jobs stay for keep=, a day by default: lower it. If many wait, start more processes."),
     "delayed": ("delayed jobs", "They stay until they have run. Send ids instead of large arguments."),
     "results": ("results of jobs", "They expire. Return smaller values, or use a shorter result=."),
     "state": ("state of streams", "It grows with keys and open windows. Store smaller values."),

@@ -307,6 +307,8 @@ class Queue(Generic[V]):
         stored = engine.topics.configs.of_group(self.name).get(KEEP)
         if stored is None or (self.workers and stored != keep):
             await engine.topics.configs.change_group(self.name, {KEEP: keep})
+            if stored is not None:
+                log.warning("Queue %s: %s was %s, and is now %s, as keep= says.", self.name, KEEP, stored, keep)
 
     async def begin(self) -> None:
         """Store the schedules, and the configs of the share group unless they were changed."""

@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 QUEUES_MAX, JOBS_MAX, ROWS_MAX = 50, 50, 100
 """On a page: queues, jobs, and functions, schedules or processes."""
 DONE = {
-    "cancel": "It is cancelled.", "run": "The job starts as soon as a process has room for it.",
+    "cancel": "It is cancelled. A function that runs in a thread goes on until it asks, or its process stops.",
+    "run": "The job starts as soon as a process has room for it, unless the queue is paused.",
     "pause": "The queue is paused. Jobs that run now will finish.", "resume": "The queue continues.",
 }  # fmt: skip
 

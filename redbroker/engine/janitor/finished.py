@@ -28,6 +28,10 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
+GAIN_IF_FULL = 20
+"""While memory is full, a compaction must delete so many jobs for each one that it copies: 5 % are still free."""
+
+
 class FinishedJobs:
     """Workers and the processes that run jobs call it, also at the same time."""
 
@@ -42,16 +46,17 @@ class FinishedJobs:
         end = state.last_stable_offset if young is None else min(state.last_stable_offset, young[0])
         [start] = map(raised, await self._log.trim([(topic, number, min(end, await share.first_unfinished()))]))
         in_redis = not topic.tiered and state.local_start_offset <= state.log_start_offset
-        if start >= end or not in_redis or self._pressure.rejection(share.partition.keys.log):
+        if start >= end or not in_redis:
             return
         end = min(end, (await share.describe()).next_offset)
         if end <= (first := max(start, state.first_dirty_offset) + 1):
             return
         end, unfinished = await share.unfinished(end)
         kept = sum(max(0, min(last + 1, end) - max(offset, first)) for offset, last in unfinished)
-        if end - first - kept < max(1, kept + state.log_end_offset - end):
+        is_full = self._pressure.rejection(share.partition.keys.log) is not None
+        if end - first - kept < max(1, (kept + state.log_end_offset - end) * (GAIN_IF_FULL if is_full else 1)):
             return
-        if end == state.log_end_offset:  # a log must end with a batch
+        if end == state.log_end_offset and not is_full:  # a log must end with a batch
             filler = Append.of(topic, number, filler_batch(now_ms - keep_ms))
             raised(*await self._log.append([filler], acks=-1, timeout_ms=self._settings.storage_timeout_ms))
         await FinishedCompaction(self._shares, self._log, share, self._settings, self._stats, end).run()

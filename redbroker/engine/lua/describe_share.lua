@@ -44,6 +44,7 @@ for _, text in ipairs(redis.call('ZRANGEBYSCORE', due, now + 1, '+inf', 'LIMIT',
   local from, to, attempts, _, owner = read_range(text)
   local count = math.max(0, to - math.max(from, log_start) + 1)
   if attempts == 0 then unbegun = unbegun + count end
+  if attempts == 0 and owner == FREE and count > 0 then due_ms = -1 end -- no member knows what to do with it
   if owner ~= FREE and count > 0 then
     if not place[owner] then
       place[owner] = #locked + 2

@@ -176,6 +176,18 @@ async def test_the_backlog_of_a_share_group_is_exported(valkey: Server) -> None:
     assert found["redbroker_share_finished_records_total"][labels(**at)] == 2
 
 
+async def test_a_job_that_members_keep_returning_waits_since_it_was_sent(valkey: Server) -> None:
+    async with workers(valkey.url, 1, **SETTINGS) as served:
+        engine = served[0].engine
+        await fill(engine, "jobs", 1, 1, ago_s=100)
+        await engine.groups.share_heartbeat(GROUP, ShareHeartbeat("ann", 0, topics=("jobs",)))
+        member = Member(engine, engine.topics.all()["jobs"])
+        assert len(await member.read(1)) == 1
+        await member.say("return", 0, delay_ms=60_000)
+        found = await scraped(served)
+    assert 100 <= found["redbroker_share_waiting_seconds"][labels(group=GROUP, topic="jobs", partition=0)] < 130
+
+
 async def test_the_lag_of_a_deleted_offset_begins_at_the_log_start_offset(valkey: Server) -> None:
     async with workers(valkey.url, 1) as served:
         engine = served[0].engine

@@ -7,8 +7,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from redbroker.base.errors import raised
+from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.engine import Engine
+from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.log.log import Append, Read
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
@@ -49,6 +50,19 @@ async def finish(engine: Engine, topic: Topic, but: set[int], group: str = QUEUE
 
 async def delete(engine: Engine, topic: Topic, now_ms: int = SENT_MS + 10) -> None:
     await engine.janitor.finished_jobs.delete(topic, 0, QUEUE, 10, now_ms)
+
+
+@pytest.mark.parametrize(("jobs", "is_deleted"), [(30, False), (50, True)])
+async def test_a_full_memory_is_freed_if_few_jobs_must_be_copied(
+    engine: Engine, jobs: int, is_deleted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic = await engine.topics.create("jobs", 1)
+    for value in range(jobs):
+        await put(engine, topic, value)
+    await finish(engine, topic, but={0, 5, 9})
+    monkeypatch.setattr(Pressure, "rejection", lambda *_: KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, "It is full."))
+    await delete(engine, topic)
+    assert await stored(engine, topic) == ([0, 5, 9, jobs - 1] if is_deleted else list(range(jobs)))
 
 
 async def test_an_unfinished_job_keeps_only_its_own_batch(engine: Engine) -> None:
