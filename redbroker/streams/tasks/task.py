@@ -371,7 +371,7 @@ class Task:
                 self.time.go_on(clock_ms)
 
     async def _is_idle(self) -> bool:
-        """Whether producers can write, and all that they have written is processed. Not to hear of them is no proof."""
+        """Whether producers can write, and all that they have written is processed. Silence is no proof."""
         began_ms = self._clock.now_ms()
         await self._store()
         await self.commits.until_stored()
