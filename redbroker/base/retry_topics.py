@@ -39,3 +39,9 @@ def _stem(topic: str, group: str) -> str:
     readable = re.sub(r"[^A-Za-z0-9]+", "-", group)[:60].strip("-") or "group"
     digest = hashlib.sha256(f"{topic}/{group}".encode(errors="surrogatepass")).hexdigest()[:16]
     return f"{topic[:STEM_TOPIC_LENGTH]}.{readable}.{digest}"
+
+
+KEPT = "redbroker-kept"
+"""Header of a dead letter of streams: why it is sent again only if someone names it."""
+RESUME = "redbroker-resume-topic", "redbroker-resume-key", "redbroker-resume-value"
+"""Headers with the part of a record that has failed in an internal topic. Only this part is sent again."""

@@ -33,6 +33,7 @@ class TaskContext(Protocol):
 
     reads      for the state of other tasks
     clock_ms   the time of the clock. It stays the same while the task processes a batch, or what is due
+    has_marks  records have headers that only the library may see: `MARKS`
     """
 
     engine: Engine
@@ -41,11 +42,13 @@ class TaskContext(Protocol):
     batch: BatchSize
     clock_ms: int
     counts: Counts
+    has_marks: bool
+    left_out: Any  # a `LeftOut`, which knows the topology and so cannot be imported here
     outputs: Outputs
     partition: int
     time: StreamTime
 
-    def leave_out(self, key: Any, error: Exception) -> None:
+    def leave_out(self, store: str, key: Any, state: Any, error: Exception) -> None:
         """Continue after a timer that has failed, as the sources say. Raises if the app must stop."""
 
     def store(self, name: str) -> Store:

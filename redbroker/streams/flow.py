@@ -86,4 +86,7 @@ def add_source(
         raise wrong(f"timestamp={timestamp!r} is not a function. Fix: timestamp=lambda value: value[…]")
     node = app.topology.add(Node(f"{name}-source", "source", (), lambda task: Operator(), topic=topic))
     app.topology.sources[topic] = Source(topic, node, key, value, timestamp, internal, is_table)
+    if internal:
+        sender = app.topology.internal[topic][0].parents[0]
+        app.topology.sources[topic].of_rows = sender.operation in ("group_by", "refer", "answer")
     return node

@@ -314,7 +314,9 @@ class Stream(Flow[K, V]):
         label = name or self._app.topology.new_name("join")
         node = left._add(
             "join",
-            lambda task: StreamJoin(task, label, left._key, left._value, right._value, joiner, window, how),
+            lambda task: StreamJoin(
+                task, label, left._key, left._value, right._value, task.left_out.joiner(label, joiner), window, how
+            ),
             name=label, others=() if right is left else (right._node,),
             ports=("both",) if right is left else ("left", "right"),
             stores=(label, f"{label}-left", f"{label}-right"),
@@ -333,15 +335,15 @@ class Stream(Flow[K, V]):
         label = name or self._app.topology.new_name("table_lookup")
         make: Callable[..., TableLookup]
         if grace_ms is None:
-            make = partial(TableLookup, name=label, joiner=joiner, left=left, needs_key=not left)
+            make = partial(TableLookup, name=label, left=left, needs_key=not left)
         elif table.is_versioned:
             serdes = stream._key, stream._value
-            make = partial(DelayedLookup, name=label, joiner=joiner, left=left, serdes=serdes, grace_ms=grace_ms)
+            make = partial(DelayedLookup, name=label, left=left, serdes=serdes, grace_ms=grace_ms)
         else:
             raise wrong('grace= needs a table that knows earlier rows. Fix: app.table(…, history="10m")')
         node = stream._add(
-            "table_lookup", lambda task: make(task, rows=rows.view(task)), name=label, others=(rows._node,),
-            ports=("process", "ignore"), stores=() if grace_ms is None else (label,),
+            "table_lookup", lambda task: make(task, rows=rows.view(task), joiner=task.left_out.joiner(label, joiner)),
+            name=label, others=(rows._node,), ports=("process", "ignore"), stores=() if grace_ms is None else (label,),
         )  # fmt: skip
         node.is_timed, node.arguments = grace_ms is not None, {"types": [encoding(self._key), encoding(self._value)]}
         return Stream(self._app, node, stream._key, self._types.value)
@@ -354,7 +356,8 @@ class Stream(Flow[K, V]):
 
         def make(task: TaskContext) -> TableLookup:
             rows = GlobalRows(table, task, topology, row_key)
-            return TableLookup(task, label, rows, joiner, left=how == "left", needs_key=False)
+            join = task.left_out.joiner(label, joiner)
+            return TableLookup(task, label, rows, join, left=how == "left", needs_key=False)
 
         node = self._add("global_join", make, name=label)
         node.table = table.store

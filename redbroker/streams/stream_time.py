@@ -22,6 +22,7 @@ from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.types import record_name
+from redbroker.streams.marks import MARKS
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
@@ -34,6 +35,7 @@ NOW = "rb-now"
 The reader sorts by it. A record that must not pass an earlier one of its sender has it twice: first with its own time,
 which decides whether it is late, then with the time of that earlier record.
 """
+OWN = frozenset((NOW, *MARKS))
 
 
 class Limit(NamedTuple):
@@ -191,4 +193,4 @@ def without_time(headers: Sequence[Headers]) -> Sequence[Headers]:
     """The headers that belong to the application. Those of a producer must not set the time of later tasks."""
     if not any(headers):
         return headers
-    return [tuple(each for each in some if each[0] != NOW) if some else () for some in headers]
+    return [tuple(each for each in some if each[0] not in OWN) if some else () for some in headers]

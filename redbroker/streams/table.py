@@ -149,9 +149,12 @@ class Table(Flow[K, V]):
 
         The changes pass through an internal topic, because the key changes.
         """
-        regroup, key = by_group(with_key(function)), self._types.keys_of(function)
-        node = self.changes()._add("group_by", lambda task: Transform(regroup))
+        group, key = with_key(function), self._types.keys_of(function)
+        node = self.changes()._add(
+            "group_by", lambda task: Transform(by_group(group, self._key if task.has_marks else None))
+        )
         changes = self.stream_type(self._app, node, key, change_serde(self._value)).repartition(name=name)
+        changes._node.rows = key, changes._value
         return GroupedTable(self._app, changes._node, key)
 
     def to_stream(self, *, name: str | None = None) -> Stream[K, V]:
@@ -183,13 +186,16 @@ class Table(Flow[K, V]):
 
     def _join(self, other: Table[Any, Any], join: RowJoiner, name: str | None) -> Table[K, Any]:
         """Join rows with the same key."""
-        node = self._add(
-            "join", lambda task: TableJoin(self.view(task), other.view(task), join), name=name, others=(other._node,),
-            ports=("left", "right"),
-        )  # fmt: skip
+
+        def make(task: TaskContext) -> TableJoin:
+            joiner = join._replace(function=task.left_out.joiner(node.name, join.function))
+            return TableJoin(self.view(task), other.view(task), joiner)
+
+        node = self._add("join", make, name=name, others=(other._node,), ports=("left", "right"))
+        node.rows = self._key, self._types.value
         return Table(
             self._app, node, self._key, self._types.value,
-            lambda task: JoinedView(self.view(task), other.view(task), join),
+            lambda task: task.left_out.rows.view(node, JoinedView(self.view(task), other.view(task), join)),
         )  # fmt: skip
 
     def _join_on(
@@ -293,9 +299,11 @@ class GroupedTable(Flow[K, V]):
         subtract: Callable[[Any, Any, Any], Any], store: str | None,
     ) -> Table[K, Any]:  # fmt: skip
         name, key, value = store or self._app.topology.new_name(operation), self._key, self._types.value
-        return stored_table(
+        table = stored_table(
             self, operation, lambda task: TableAggregate(task, name, key, value, initial, add, subtract), value, name
         )
+        table._node.rows = key, value
+        return table
 
 
 def unreadable(task: TaskContext) -> View:

@@ -71,6 +71,7 @@ class Node:
     table: str | None = None  # the store that a global join reads
     arguments: dict[str, Any] = field(default_factory=dict)  # those that `changes.py` compares
     joined_key: Serde | None = None  # of the windows in which a join of streams keeps its sides
+    rows: tuple[Serde, Serde] | None = None  # of keys and values, if single changes can be left out: see left_out.py
 
     @property
     def named_by(self) -> str:
@@ -99,6 +100,7 @@ class Source:
     dlq: str | None = None
     is_global: bool = False
     is_read_twice: bool = False  # as a stream and as a table
+    of_rows: bool = False  # an internal topic with changes of groups, or with the messages of a foreign-key join
 
     def read_again(self, is_table: bool, is_global: bool, **options: Any) -> None:
         """Let the app use the same records twice, as a stream and as a table. Raises if that is not possible."""
@@ -219,20 +221,6 @@ class Topology:
             each.topic = moved.get(each.topic, each.topic)
         self.sources = {each.topic: each for each in self.sources.values()}
         self.internal = {moved[topic]: each for topic, each in self.internal.items()}
-
-    def origins(self, source: Source) -> Iterator[Source]:
-        """The sources that the app has declared for the records of a source: for an internal one, those before it."""
-        if not source.internal:
-            yield source
-            return
-        waiting, seen = [self.internal[source.topic][0]], set[Node]()
-        while waiting:
-            node = waiting.pop()
-            if node not in seen:
-                seen.add(node)
-                waiting += node.parents
-                if node.operation == "source":
-                    yield from self.origins(self.sources[str(node.topic)])
 
     def subtopologies(self) -> list[Subtopology]:
         """Group connected nodes. Sets `Source.awaited`."""

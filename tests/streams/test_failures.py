@@ -47,7 +47,7 @@ async def test_a_failed_record_becomes_a_dead_letter_like_those_of_subscriptions
         headers = dict(letter.headers)
         origin = history_of(letter)
         assert (letter.key, letter.value, letter.timestamp_ms) == (b"a", b'"x"', NOW_MS)
-        assert (origin.topic, origin.offset, origin.timestamp_ms, origin.attempts) == ("test-repartition-1", 1, 2, 1)
+        assert (origin.topic, origin.offset, origin.timestamp_ms, origin.attempts) == ("in", 1, 2, 1)
         assert headers["redbroker-group"] == b"test"
         assert headers["redbroker-cause"].startswith(b"TypeError: unsupported operand")
         assert b"test_failures.py" in headers["redbroker-traceback"]

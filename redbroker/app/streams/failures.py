@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from redbroker.app.retries import headers_after, history_of
 from redbroker.base.earlier_names import logger_name
@@ -23,10 +23,16 @@ from redbroker.streams.values.any_value import ANY, decode_value
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.client.clock import Clock
-    from redbroker.streams.topology import OnFailure, Source, Topology
+    from redbroker.streams.topology import Node, OnFailure, Source, Topology
 
 
 log = logging.getLogger(logger_name(__name__))
+
+ONE_TO_ONE = (
+    "source", "sink", "filter", "map", "map_async", "peek", "select_key", "merge", "branch", "table", "table_lookup",
+    "global_join",
+)  # fmt: skip
+"""Operations that have at most one result for each record, and count nothing."""
 
 
 def check_failures(topic: str, on_failure: OnFailure | None, dlq: str | None) -> OnFailure:
@@ -59,36 +65,47 @@ class StreamFailures(Failures):
         self._topology, self._application_id = topology, application_id
         self._clock, self.after_max_ms = clock, after_max_ms
         self._tracebacks = LoggedTracebacks()
+        self.continues = any(each.on_failure != "raise" for each in topology.sources.values())
 
-    def handle(self, source: Source, record: ConsumerRecord, error: Exception) -> DeadLetter | None:
-        """Decide about a failed record. If it came from several sources, the strictest one decides."""
-        origins = list(self._topology.origins(source))
-        name = record_name(record.topic, record.partition, record.offset)
-        why = f"{cause_of(error)}{line_of(error)}{advice(source, record, error)}"
+    def before(self, node: Node) -> dict[Node, Source | None]:
+        """A node and all before it, also beyond internal topics. Those that read a topic of the app have its source."""
+        found: dict[Node, Source | None] = {}
+        for each in (waiting := [node]):  # grows
+            if each not in found:
+                source = None if each.parents else self._topology.sources[str(each.topic)]
+                found[each] = None if source is None or source.internal else source
+                waiting += [self._topology.internal[source.topic][0]] if source and source.internal else each.parents
+        return found
+
+    def repeats(self, source: Source) -> bool:
+        """Whether a record can have had other effects before it reached an internal topic. A row can be set again."""
+        before = self.before(source.node)
+        del before[source.node]
+        if all(each.is_table and not each.is_read_twice for each in before.values() if each is not None):
+            return False
+        parents = [parent for each in self._topology.nodes for parent in each.parents if parent.operation != "branch"]
+        return any(each.operation not in ONE_TO_ONE or parents.count(each) > 1 for each in before)
+
+    def handle(
+        self, origins: Sequence[Source], record: ConsumerRecord, error: Exception, name: str = ""
+    ) -> DeadLetter | None:
+        """Decide about what has failed. If it can come from several sources, the strictest one decides."""
+        name = name or record_name(record.topic, record.partition, record.offset)
+        own = [each for each in origins if each.topic == record.topic]
+        why = f"{cause_of(error)}{line_of(error)}{advice(own[0], record, error) if own else ''}"
         if any(each.on_failure == "raise" for each in origins):
             raise KafkaError(
                 ErrorCode.INVALID_RECORD,
                 f"{name} cannot be processed: {why}. The streams stop before it. Fix: correct the function or the"
                 f" record, or set dlq=… or on_failure='skip' for the stream of {origins[0].topic}.",
             ) from error
-        dlq = next((each.dlq for each in origins if each.on_failure == "dead-letter"), None)
+        why = ". ".join([why, *getattr(error, "__notes__", ())])
+        dlq = next((each.dlq for each in own or origins if each.on_failure == "dead-letter"), None)
         shown = None if isinstance(error, BrokenBatchError) else self._tracebacks.new(error)
         if dlq is None:
             log.warning("%s cannot be processed and is skipped: %s", name, why, exc_info=shown)
             return None
         log.warning("%s is now a dead letter (redbroker dlq list %s): %s", name, dlq, why, exc_info=shown)
-        before = history_of(record._replace(headers=()) if source.internal else record)
+        before = history_of(record if own else record._replace(headers=()))
         headers = headers_after(record, error, self._application_id, before=before._replace(attempts=0))
         return DeadLetter(dlq, headers, self._clock.now_ms())
-
-    def handle_result(self, sources: Sequence[Source], key: Any, error: Exception) -> None:
-        """Skip a result that was due by time, unless a source of its task stops the app. It has no record to store."""
-        origins = [origin for each in sources for origin in self._topology.origins(each)]
-        why = f"{cause_of(error)}{line_of(error)}"
-        if any(each.on_failure == "raise" for each in origins):
-            raise KafkaError(
-                ErrorCode.INVALID_RECORD,
-                f"The result of {key} cannot be processed: {why}. The streams stop before it. Fix: correct the"
-                f" function, or set dlq=… or on_failure='skip' for the stream of {origins[0].topic}.",
-            ) from error
-        log.warning("The result of %s cannot be processed and is skipped: %s", key, why)

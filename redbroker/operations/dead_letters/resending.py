@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.base.background import shielded
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
+from redbroker.base.retry_topics import KEPT, RESUME
 from redbroker.client.errors import BrokenBatchError
 from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges
 from redbroker.engine.shares.dead_letters import MESSAGES
@@ -105,7 +106,8 @@ async def resend(
                 outcome.next[letter.partition] = letter.record.offset + 1
                 if not _is_selected(letter, selection, resent, outcome):
                     continue
-                if reason := await _obstacle(cluster, letter, refusal):
+                letter = letter if selection.corrected is not None else _failed_part(letter)
+                if reason := await _obstacle(cluster, letter, refusal, is_named=selection.again):
                     outcome.left[reason] += 1
                     continue
                 if selection.corrected is not None:
@@ -140,13 +142,26 @@ def _is_selected(letter: Letter, selection: Selection, resent: list[OffsetRanges
     return not selection.cause or cause_kind(letter.header("cause")) == selection.cause
 
 
-async def _obstacle(cluster: Cluster, letter: Letter, refusal: Callable[[str], str]) -> str:
+def _failed_part(letter: Letter) -> Letter:
+    """The letter. If streams have processed other parts of its record, the one that has failed, for its topic."""
+    topic, key, value = map(dict(letter.record.headers).get, RESUME)
+    if not topic:
+        return letter
+    history = letter.history._replace(topic=bytes(topic).decode(errors="replace"))
+    return Letter(letter.partition, letter.record._replace(key=key, value=value), history)
+
+
+async def _obstacle(cluster: Cluster, letter: Letter, refusal: Callable[[str], str], *, is_named: bool) -> str:
     """Why a letter cannot be sent, or an empty text."""
     origin = letter.history.topic
     if letter.header("cause").startswith(BrokenBatchError.__name__):
         return "a whole batch that cannot be decoded, so no consumer could read it"
     if letter.record.key is letter.record.value is None and letter.header("cause") in MESSAGES.values():
         return "it has no copy of its record. Fix: set errors.deadletterqueue.copy.record.enable=true for the group"
+    if ":" in origin:
+        return f"it comes from the operation {origin}, and not from a topic"
+    if not is_named and (kept := dict(letter.record.headers).get(KEPT)):
+        return f"{bytes(kept).decode(errors='replace')}. Fix: to send it anyway, name it in `redbroker dlq resend`"
     if reason := refusal(origin):
         return reason
     try:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.functions import cancelled_as_failure, own_copy
+from redbroker.streams.marks import without_marks
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
 
@@ -48,7 +49,7 @@ class KeyContext:
     @property
     def headers(self) -> Headers:
         """Headers of the record, which its results have, too."""
-        return self._headers
+        return self._headers and without_marks(self._headers)
 
     def forward(self, value: Any, *, timestamp_ms: int | None = None) -> None:
         """Pass a value with the same key to the next operation."""
@@ -150,7 +151,7 @@ class Process(Operator):
                 self._end(ctx, field, stored)
             except Exception as error:
                 del results[count:]
-                self._leave_out(key, error)
+                self._leave_out(self._name, key, self._value.decode(stored), error)
         return bool(due)
 
     def _begin(

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.base.errors import KafkaError
 from redbroker.engine.metadata.topic import check_name
 from redbroker.engine.streams.stored_task import StateError
+from redbroker.streams.marks import without_marks
 from redbroker.streams.operator import Operator
 from redbroker.streams.stream_time import with_time
 from redbroker.streams.values.any_value import with_content_types
@@ -41,7 +42,7 @@ class Sink(Operator):
     def __init__(self, task: TaskContext, topic: str, key: Serde, value: Serde, *, internal: bool = False) -> None:
         super().__init__()
         self._outputs, self._key, self._value, self.topic = task.outputs, key, value, topic
-        self.internal = internal
+        self.internal, self._has_marks = internal, task.has_marks
         self._unregistered = [each.schema for each in (key, value) if isinstance(each, SchemaSerde)]
 
     async def process(self, records: Records) -> None:
@@ -54,6 +55,8 @@ class Sink(Operator):
         keys, values = list(map(self._key.encode, records.keys)), list(map(self._value.encode, records.values))
         headers_of = records.headers
         if not self.internal:
+            if self._has_marks and any(headers_of):
+                headers_of = list(map(without_marks, headers_of))
             headers_of = with_content_types(records.values, values, headers_of)
         else:
             places_ms = self._outputs.in_order(self.topic, records.now_ms) if self.keeps_order else records.now_ms

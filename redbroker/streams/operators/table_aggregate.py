@@ -14,6 +14,7 @@ import struct
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.streams.marks import ROW
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
 from redbroker.streams.stores.store import TIME
@@ -51,8 +52,11 @@ def change_serde(value: Serde) -> Serde:
     return Serde(encode, decode)
 
 
-def by_group(group: Callable[[Any, Any], Any]) -> Callable[[Records], Records]:
-    """A function that makes changes of groups from those of a table. Rows whose group is None are skipped."""
+def by_group(group: Callable[[Any, Any], Any], rows: Serde | None) -> Callable[[Records], Records]:
+    """A function that makes changes of groups from those of a table. Rows whose group is None are skipped.
+
+    rows   encodes the keys of the table, if each change must name its row
+    """
 
     def regroup(records: Records) -> Records:
         assert records.old is not None
@@ -75,8 +79,11 @@ def by_group(group: Callable[[Any, Any], Any]) -> Callable[[Records], Records]:
                 keys.append(after)
                 changes.append(Change(new, None))
                 places.append(place)
+        headers = records.headers
+        if rows is not None:
+            headers = [(*own, (ROW, rows.encode(key))) for own, key in zip(headers, records.keys, strict=True)]
         return Records(
-            keys, changes, [records.times_ms[place] for place in places], [records.headers[place] for place in places],
+            keys, changes, [records.times_ms[place] for place in places], [headers[place] for place in places],
             [records.now_ms[place] for place in places],
         )  # fmt: skip
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
 
@@ -127,6 +128,8 @@ class Mixed:
             return keep
 
         before, operator.next = operator.next, [to(*each) for each in self._next[node]]
+        if node.rows and (rows := self._task.left_out.rows).are_possible:
+            operator.next.append(partial(rows.expect_none, node))
         try:
             if isinstance(operator, StreamJoin) and len(node.parents) > 1:
                 records, ports = merged(parts)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.operator import Operator
     from redbroker.streams.records import Records
-    from redbroker.streams.tasks.due import DueOneByOne
+    from redbroker.streams.tasks.left_out import LeftOut
     from redbroker.streams.topology import Subtopology
 
 
@@ -55,6 +55,7 @@ class Pipeline:
                 needs_time = operator in delayed or (node.feeds_windows and self._delays[operator] > 0)
                 operator.keeps_order = not needs_time
                 operator.ahead_ms = self._delays[operator] - least[operator] if node.feeds_windows else 0
+        task.left_out.watch(built)
         self.sources = {source.topic: built[source.node] for source in subtopology.sources}
         self.mixed = Mixed.find(subtopology, built, task)
         self.idle_ms = min((node.idle_ms for node in subtopology.nodes if node.idle_ms is not None), default=math.inf)
@@ -69,7 +70,7 @@ class Pipeline:
         """Nothing is due before this time of the clock."""
         return min(operator.next_clock_ms for operator in self._delays)
 
-    async def advance(self, now_ms: int, results: DueOneByOne | None = None) -> bool:
+    async def advance(self, now_ms: int, results: LeftOut | None = None) -> bool:
         """Do what is due. Returns True if there may be more: it follows after a commit.
 
         The operators after one that has more must wait, because they do not have all records of this time yet.

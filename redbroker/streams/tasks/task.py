@@ -14,7 +14,7 @@ import contextlib
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -41,8 +41,10 @@ from redbroker.streams.stream_time import StreamTime
 from redbroker.streams.tasks.clocks import Clocks
 from redbroker.streams.tasks.commits import Commits, Position
 from redbroker.streams.tasks.decoding import decoded, load_schemas
-from redbroker.streams.tasks.due import DueOneByOne
 from redbroker.streams.tasks.inputs import LIVE_MS, Input, Inputs, Interleaved, Run
+from redbroker.streams.tasks.left_out import LeftOut
+from redbroker.streams.tasks.left_rows import STORE, LeftRows
+from redbroker.streams.tasks.letters import Letters, marked
 from redbroker.streams.tasks.partitioners import Partitioners
 from redbroker.streams.tasks.pipeline import Pipeline
 from redbroker.streams.tasks.sorted_input import SortedInput
@@ -90,6 +92,7 @@ class Task:
     inputs: Inputs
     time: StreamTime
     ahead: Ahead
+    left_out: LeftOut
 
     def __init__(
         self, engine: Engine, application_id: str, subtopology: Subtopology, partition: int, clock: Clock,
@@ -109,6 +112,7 @@ class Task:
         self.is_blocked = False  # there are records, but none can be processed yet
         self._blocked_at_s = math.inf  # since when
         self._failures, self._spans = failures or Failures(), spans
+        self._letters, self.has_marks = Letters(self, self._failures), self._failures.continues
         self._cache = cache or CacheLimit()
         self._stores = 0  # that share the cache
         self.reads = StateReads(engine.storage, self.keys, self._cache.exceeded)
@@ -138,9 +142,10 @@ class Task:
 
     # --- for operators -------------------------------------------------------------------------------------------
 
-    def leave_out(self, key: Any, error: Exception) -> None:
+    def leave_out(self, store: str, key: Any, state: Any, error: Exception) -> None:
         """Continue after a timer that has failed, as the sources say. Raises if the app must stop."""
-        self._failures.handle_result(self.subtopology.sources, key, error)
+        node = next(each for each in self.subtopology.nodes if store in each.stores)
+        self._letters.of_result(node, key, state, error)
 
     def store(self, name: str) -> Store:
         """A store. Operators that use the same name share it, and so for the other kinds of state."""
@@ -198,6 +203,10 @@ class Task:
         self.time = StreamTime(fields, internal=any(each.awaited for each in self.subtopology.sources))
         self.outputs = Outputs(self.engine, self.keys, self.partition, fields)
         self._states[self.keys.outbox] = self.outputs
+        self.left_out = LeftOut(self._failures, rows := LeftRows(self.store(STORE), self.subtopology))
+        if any(node.rows for node in self.subtopology.nodes):
+            await rows.load()
+            rows.are_possible = self._failures.continues or rows.count > 0
         self._pipeline = Pipeline(self.subtopology, self)
         self._stores = sum(len(node.stores) for node in self.subtopology.nodes)
         self._cache.stores += self._stores
@@ -482,6 +491,8 @@ class Task:
                 if error := self._broken.get((each.topic, each.offset)):
                     raise error
         batch = decoded(runs, self.time, self._clocks, order)
+        if self.has_marks and (self._pipeline.sinks or any(each.source.internal for each, _ in runs)):
+            batch = marked(runs, order, batch)
         self._record_ms = batch.now_ms[-1]
         for source, records in runs:
             self.counts.add(source.source.node.name, "records", len(records))
@@ -512,19 +523,27 @@ class Task:
 
     async def _fail(self, source: Input, record: ConsumerRecord, error: Exception) -> None:
         """Skip a record, store it as a dead letter, or raise its error."""
+        failure: Exception | None = error
+        try:
+            if self.left_out.guarded:
+                await self._repeat(partial(self._process_once, [(source, [record])], [source]), source)
+                failure = None
+        except StateError:
+            raise
+        except Exception as again:
+            failure = again
+            self._roll_back()
         self._broken.pop((record.topic, record.offset), None)
         try:
-            letter = self._failures.handle(source.source, record, error)
+            if failure is None:
+                await self._letters.of_left_out(self.left_out.results, (source.source, record))
+            else:
+                await self._letters.of_record(source.source, record, failure)
         except Exception:
+            self._roll_back()
             await self._store()  # if another process owns the task now, the state was wrong and not the record
             await self.commits.until_stored()
             raise
-        self.counts.add(source.source.node.name, "skipped" if letter is None else "dead")
-        if letter is not None:
-            partition = self.outputs.partitioner(letter.topic)(record.key)
-            self.outputs.add(
-                letter.topic, [partition], [record.key], [record.value], [letter.time_ms], [letter.headers]
-            )
 
     async def _advance(self, now_ms: int = -1) -> None:
         """Do what is due now, in parts. A commit stores each part, the first one with the records before it.
@@ -551,22 +570,32 @@ class Task:
 
     async def _advance_without_failed(self, now_ms: int) -> bool:
         """The same if some results that are due cannot be processed. Leaves them out, or raises their error."""
-        results = DueOneByOne()
         try:
-            while not results.is_complete:
-                self._roll_back()
-                self._before = self.time.now_ms, self.time.seen_ms
-                results.begin()
-                with cancelled_as_failure():
-                    more = await self._pipeline.advance(max(now_ms, self._advance_time()), results)
-            for key, error in results.failed.values():
-                self._failures.handle_result(self.subtopology.sources, key, error)
+            more = await self._repeat(lambda: self._pipeline.advance(max(now_ms, self._advance_time()), self.left_out))
+            await self._letters.of_left_out(self.left_out.results, None)
         except Exception:
             self._roll_back()
             await self._store()  # see `_fail`
             await self.commits.until_stored()
             raise
-        return more
+        return bool(more)
+
+    async def _repeat(self, work: Callable[[], Awaitable[Any]], source: Input | None = None) -> Any:
+        """Repeat work that has failed, until all results that fail are left out."""
+        left_out = self.left_out
+        left_out.failed, left_out.source = {}, None if source is None else source.source.node
+        try:
+            while True:
+                self._roll_back()
+                self._before = self.time.now_ms, self.time.seen_ms
+                self.batch.begin(can_divide=False)
+                left_out.begin()
+                with cancelled_as_failure():
+                    result = await work()
+                if left_out.is_complete:
+                    return result
+        finally:
+            left_out.failed = None
 
     def _accept(self) -> None:
         self._before, self._dirty, self._blocked_at_s = None, True, math.inf

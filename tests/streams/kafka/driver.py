@@ -19,6 +19,7 @@ from redbroker.app.streams.topics import prepare
 from redbroker.base.types import ConsumerRecord
 from redbroker.client.clock import Clock
 from redbroker.engine import Engine
+from redbroker.streams.failures import Failures
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
 from redbroker.streams.stream import Flow
@@ -52,6 +53,10 @@ class Driver:
         self._shared = any(each.operation == "global_join" for each in app.topology.nodes)  # tasks read each other
         flow._add("capture", lambda task: Capture(self._found))
 
+    def failures(self) -> Failures:
+        """What happens to records that fail."""
+        return Failures()
+
     async def start(self, name: str = "app") -> None:
         """Open the tasks, with the state that `commit` has stored under this name."""
         topology = self._app.topology
@@ -61,7 +66,7 @@ class Driver:
             await prepare(self._engine, name, topology)
             self._prepared = name
         for subtopology in topology.subtopologies():
-            task = Task(self._engine, name, subtopology, 0, Clock())
+            task = Task(self._engine, name, subtopology, 0, Clock(), self.failures())
             await task.open("test", lambda topic: True)
             task.time.limit_ms = math.inf  # the driver runs all tasks one after another
             task.outputs.add = self._deliver  # type: ignore[method-assign]

@@ -102,11 +102,12 @@ class Batches(Driver):
         if topic in self._tasks:
             self._tasks[topic].add(topic, [self._record(topic, TEXT.encode(key), JSON.encode(value), time_ms)])
 
+    def failures(self) -> StreamFailures:
+        return StreamFailures(self._app.topology, "app", Clock(), 1 << 50)
+
     async def run(self, most: int) -> None:
-        failures = StreamFailures(self._app.topology, "app", Clock(), 1 << 50)
         tasks: list[Task] = list(dict.fromkeys(self._tasks.values()))
         while task := next((each for each in tasks if len(each.inputs)), None):
-            task._failures = failures
             if most == 1:
                 task._pipeline.mixed = None
             while runs := task._next_runs(most):
