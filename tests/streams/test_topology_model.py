@@ -39,6 +39,10 @@ CLASSES = {
     "a fast clock before an internal topic": ("clock", "Window, moved=True, old, 59 minutes ahead, several partitions"),
     "a fast clock in its own partition": ("clock", "Window, moved=False, 12 minutes ahead, several partitions"),
     "a record from the future in a replay": ("clock", "Total, 62 minutes ahead, in value, hours_pass"),
+    "a bad row in a group": ("failure", "Groups, no amount, dead-letter, several partitions"),
+    "a bad record in a join": ("failure", "Join, no amount, dead-letter, moved=False, how=outer"),
+    "a bad record behind an internal topic": ("failure", "Total, no amount, dead-letter, moved=True"),
+    "a closed window fails": ("failure", "Window, no cents, dead-letter, moved=True"),
 }
 """One case for each class of faults: its theme and its features."""
 
@@ -80,7 +84,7 @@ else:
 
     @pytest.mark.long
     @pytest.mark.timeout(600)
-    @pytest.mark.parametrize("theme", THEMES[:4])
+    @pytest.mark.parametrize("theme", THEMES)
     def test_nor_in_many_more_cases(theme: str) -> None:
         for seed in range(20):
             check_drawn(theme, seed)
