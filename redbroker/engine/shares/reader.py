@@ -20,10 +20,12 @@ import random
 import time
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.types import portions
 from redbroker.engine.log.log import Read
 from redbroker.engine.log.partitions import split
 from redbroker.engine.log.reading import belongs
@@ -211,10 +213,15 @@ class ShareReader:
         await self._each([each for each in sources if each.next_offset < 0], results, lambda each: self._begin(each))
         await self._each([each for each in sources if each.append_s <= self._now_s()], results, self._append_due)
         await self._read_new([each for each in sources if each not in results], results, max_bytes, committed)
-        due = [each for each in sources if each not in results and self._is_due(each)][:max_records]
-        most = max_records // max(1, len(due))
-        nbytes = max_bytes // max(1, len(due))
-        await self._each(due, results, lambda each: self._acquire(each, limits, most, nbytes, whole, committed))
+        due = [each for each in sources if each not in results and self._is_due(each)]
+        for some in portions(due, max_records) if max_records > 0 else ():
+            acquire = partial(
+                self._acquire, limits=limits, most=max_records // len(some), max_bytes=max_bytes // len(some),
+                whole=whole, committed=committed,
+            )  # fmt: skip
+            await self._each(some, results, acquire)
+            if any(isinstance(results.get(each), Delivery) for each in some):
+                break  # otherwise `wait` would follow, although the others may have records
         return [results.get(each, Delivery()) for each in sources]
 
     async def wait(self, partitions: Sequence[tuple[Topic, int]], timeout_s: float) -> bool:

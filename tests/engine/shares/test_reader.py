@@ -37,6 +37,12 @@ async def test_members_share_the_records_of_a_partition(engine: Engine, topic: T
     assert (await engine.shares.of(topic, 0, GROUP).describe())[1:4] == (20, 0, {})
 
 
+async def test_a_read_of_one_record_looks_at_all_partitions_that_are_due(engine: Engine) -> None:
+    topic = await engine.topics.create("three", 3)
+    await put(engine, topic, 7, partition=2)
+    assert await Member(engine, topic, partitions=range(3)).read(1) == [7]
+
+
 async def test_released_records_come_back_with_one_attempt_more(engine: Engine, topic: Topic) -> None:
     ann, ben = Member(engine, topic), Member(engine, topic, "ben")
     await put(engine, topic, *range(10))
