@@ -463,8 +463,9 @@ class Grouped(Flow[K, V]):
         """
         label, key, call = store or self._app.topology.new_name("process"), self._key, with_key(function, 1)
         value = self._types.values_of(function, on_timer)
+        state = self._types.state if value is self._types.value else value
         node = self._add(
-            "process", lambda task: Process(task, label, key, value, call, on_timer), name=label, stores=(label,),
+            "process", lambda task: Process(task, label, key, state, call, on_timer), name=label, stores=(label,),
             format=StoreFormat(key, value, "states"),
         )  # fmt: skip
         node.idle_ms = None if idle is None else checked_ms("idle", idle, least=1)
@@ -494,8 +495,9 @@ class Grouped(Flow[K, V]):
         ttl: Span | None,
     ) -> Table[K, Any]:  # fmt: skip
         name, key, value = store or self._app.topology.new_name(operation), self._key, self._types.value
+        state = self._types.state
         return stored_table(
-            self, operation, lambda task: Aggregate(task, name, key, value, initial, update), value, name, ttl
+            self, operation, lambda task: Aggregate(task, name, key, state, initial, update), value, name, ttl
         )
 
 

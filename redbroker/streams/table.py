@@ -299,8 +299,9 @@ class GroupedTable(Flow[K, V]):
         subtract: Callable[[Any, Any, Any], Any], store: str | None,
     ) -> Table[K, Any]:  # fmt: skip
         name, key, value = store or self._app.topology.new_name(operation), self._key, self._types.value
+        state = self._types.state
         table = stored_table(
-            self, operation, lambda task: TableAggregate(task, name, key, value, initial, add, subtract), value, name
+            self, operation, lambda task: TableAggregate(task, name, key, state, initial, add, subtract), value, name
         )
         table._node.rows = key, value
         return table

@@ -131,9 +131,9 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         merge: Callable[[Any, Any, Any], Any], store: str | None,
     ) -> Flow[Any, Any]:  # fmt: skip
         windows, key, name = self._windows, self._key, store or self._app.topology.new_name(operation)
-        value = self._types.value
+        value, state = self._types.value, self._types.state
         of = Aggregation(
-            name, key, self._value, value, initial, update, merge, self._final, self._retention_ms or 0, self._late
+            name, key, self._value, state, initial, update, merge, self._final, self._retention_ms or 0, self._late
         )  # fmt: skip
         node = self._add(
             operation, lambda task: _operator(task, of, windows), name=name, stores=(name,), topic=self._late,

@@ -84,6 +84,8 @@ class Types:
         self._known: dict[str, type] = {}
         self._checked: dict[type, Serde] = {}
         self.value = ResultSerde(self._encode, self._decode)
+        self.state = ResultSerde(partial(self._encode, is_state=True), partial(self._decode, is_state=True))
+        """For what comes back to the function that has made it. Later functions get enums and UUIDs as their values."""
         self.key = KeySerde(self._encode_key, self._decode_key)
 
     def declare(self, *types: Any) -> None:
@@ -125,7 +127,7 @@ class Types:
 
     # --- values --------------------------------------------------------------------------------------------------
 
-    def _encode(self, value: Any) -> bytes | None:
+    def _encode(self, value: Any, is_state: bool = False) -> bytes | None:
         if type(value) in PLAIN:
             return encode_json(value)
         if type(value) in NESTED or is_text(type(value)):
@@ -137,7 +139,7 @@ class Types:
                 if not parts:
                     raise
                 data = b"@%b\n%b" % (orjson.dumps(parts), encode_json(plain) or b"")
-            return with_shape(value, data, self._text_name)
+            return with_shape(value, data, self._text_name if is_state else lambda kind: "")
         name, data = self._with_name(value)
         return b"@%b\n%b" % (orjson.dumps([[name]]), data)
 
@@ -156,10 +158,11 @@ class Types:
         parts.append([name, *path])
         return from_json(data)
 
-    def _decode(self, data: bytes | None) -> Any:
+    def _decode(self, data: bytes | None, is_state: bool = False) -> Any:
+        read = self._from_text if is_state else _as_stored
         if data is None or data[:1] != b"@":
             value = decode_json(data)
-            return by_shape(value, data, self._from_text) if data and data[-1] in BLANKS else value
+            return by_shape(value, data, read) if data and data[-1] in BLANKS else value
         names, _, body = data.partition(b"\n")
         parts = orjson.loads(names[1:])
         if parts and len(parts[0]) == 1:
@@ -170,7 +173,7 @@ class Types:
             for step in path:
                 within = within[step]
             within[last] = self._called(name, JSON).decode(to_json(within[last]))
-        return by_shape(value, body, self._from_text)
+        return by_shape(value, body, read)
 
     def _text_name(self, kind: type) -> str:
         """The name of an enum, or of UUID. Empty for other types."""
@@ -267,6 +270,10 @@ class Types:
                     self._known[each.__qualname__] = each
                     waiting += hints(each)
         return self._known
+
+
+def _as_stored(name: str, value: Any) -> Any:
+    return value
 
 
 def is_text(kind: Any) -> bool:

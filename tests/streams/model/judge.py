@@ -166,9 +166,7 @@ def judge_late(case: Case, seen: Seen, records: Sequence[Written], late: Sequenc
     if any(not (seen.is_later and moves_time(case, seen, each)) for each in ahead):
         assert named, f"no warning names one of {ahead}"
     if ahead and late:
-        if (
-            len(ahead) > 1
-        ):  # a task stores only the last record that has moved its time; others have only their time
+        if len(ahead) > 1:  # a task stores only the last record that has moved its time; others have only their time
             named |= {warning for warning in about_late for each in ahead if time_text(each.time_ms) in warning}
         assert any("too late" in each for each in named), f"no warning of late records names one of {ahead}"
 

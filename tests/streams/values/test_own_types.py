@@ -116,7 +116,10 @@ def test_a_value_comes_back_as_what_it_was_in_another_process(value: Any, functi
         True,
         {"a": [None, "ü"]},
         [1, "2"],
-        Size.SMALL,  # the app does not know this type
+        {"id": UUID(int=5)},
+        Size.SMALL,
+        Genre.HIP_HOP,
+        UUID(int=5),
         ["(", 40, [1]],
     ],
 )

@@ -40,23 +40,37 @@ TYPES.values_of(lambda: (Genre, Level))
 
 @given(values(date(2026, 1, 1), frozenset([1])))
 def test_a_value_comes_back_with_all_its_types(value: Any) -> None:
-    assert repr(TYPES.value.decode(TYPES.value.encode(value))) == repr(value)
+    assert repr(TYPES.state.decode(TYPES.state.encode(value))) == repr(value)
 
 
 @given(values().filter(lambda value: value is not None))
 def test_other_readers_get_plain_json(value: Any) -> None:
     plain = JSON.encode(value) or b""
-    assert json.loads(TYPES.value.encode(value) or b"") == json.loads(plain)
-    assert TYPES.value.for_others().encode(value) == plain
+    assert json.loads(TYPES.state.encode(value) or b"") == json.loads(plain)
+    assert TYPES.state.for_others().encode(value) == plain
 
 
 def test_an_enum_that_cannot_come_back_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     other = Types(cached_serializer)
     other.values_of(len)
-    assert other.value.decode(TYPES.value.encode([Genre.JAZZ])) == ["jazz"]
-    assert other.value.encode(Level.HIGH) == b"2"
+    assert other.state.decode(TYPES.state.encode([Genre.JAZZ])) == ["jazz"]
+    assert other.state.encode(Level.HIGH) == b"2"
     assert "A stored Genre is read as its value" in caplog.text
     assert "Level is stored as its value" in caplog.text
+
+
+async def test_only_state_keeps_a_uuid_so_keys_have_the_bytes_of_earlier_versions(app: RedBroker) -> None:
+    def once(value: Any, ctx: Any) -> None:
+        if UUID(int=5) not in (ctx.state or []):
+            ctx.state = [UUID(int=5)]
+            ctx.forward((UUID(int=5),))
+
+    found: list[Any] = []
+    app.stream("in", partitions=1).process(once).repartition().peek(found.append)
+    async with app.test() as t:
+        for _ in range(2):
+            await t.send("in", "a", key="k")
+    assert found == [(str(UUID(int=5)),)]
 
 
 async def test_topics_get_stored_tuples_as_lists(app: RedBroker) -> None:
