@@ -20,8 +20,9 @@ from collections import Counter
 
 import pytest
 
-from tests.streams.model.cases import THEMES, Case, case_of, case_with
+from tests.streams.model.cases import THEMES, Case, Event, Step, case_of, case_with
 from tests.streams.model.judge import judge
+from tests.streams.model.parts import Window
 from tests.streams.model.world import World
 
 MINUTES, CASE = float(os.environ.get("MINUTES", 0)), os.environ.get("CASE", "")
@@ -81,6 +82,12 @@ else:
         theme, features = CLASSES[name]
         happened = check(name, case_with(theme, features))
         assert happened["a deploy with records in internal topics"] or "hold" not in features
+
+    def test_a_bad_record_in_a_backlog_makes_no_record_late() -> None:
+        """They are one batch behind an internal topic, and a window closes before the bad one."""
+        flaws = ["", "", "", "", "no amount", *[""] * 6]
+        steps = [Step("write", ([Event("a", "k0", "k0", 600, flaw) for flaw in flaws],))]
+        check("backlog", Case((Window("one"),), 2, live=False, in_value=False, on_failure="dead-letter", steps=steps))
 
     @pytest.mark.long
     @pytest.mark.timeout(600)

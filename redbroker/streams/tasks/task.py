@@ -410,9 +410,11 @@ class Task:
         self.time.read(self._read_to)
         self.time.held_ms = self.inputs.held_ms
 
-    def _advance_time(self) -> int:
+    def _advance_time(self, taken_ms: int = -1) -> int:
+        """`taken_ms`: the time of a record that was taken from the inputs, and is not processed yet."""
         self._read_limits()
-        return self.time.advance(self.inputs.first_ms if self.awaited else math.inf)
+        first_ms = self.inputs.first_ms if self.awaited else math.inf
+        return self.time.advance(first_ms if taken_ms < 0 else min(first_ms, taken_ms))
 
     @property
     def _must_report_time(self) -> bool:
@@ -557,7 +559,7 @@ class Task:
             self.batch.begin(can_divide=False)
             try:
                 with cancelled_as_failure():
-                    more = await self._pipeline.advance(max(now_ms, self._advance_time()))
+                    more = await self._pipeline.advance(max(now_ms, self._advance_time(now_ms)))
             except StateError:
                 raise
             except Exception as error:
@@ -571,7 +573,9 @@ class Task:
     async def _advance_without_failed(self, now_ms: int) -> bool:
         """The same if some results that are due cannot be processed. Leaves them out, or raises their error."""
         try:
-            more = await self._repeat(lambda: self._pipeline.advance(max(now_ms, self._advance_time()), self.left_out))
+            more = await self._repeat(
+                lambda: self._pipeline.advance(max(now_ms, self._advance_time(now_ms)), self.left_out)
+            )
             await self._letters.of_left_out(self.left_out.results, None)
         except Exception:
             self._roll_back()
