@@ -68,8 +68,12 @@ class Letters:
             with suppress(Exception):  # then the letter has its bytes
                 parts = source.value.decode(value)
                 value = parts[-1] if len(parts) > 2 or parts[0] is None else parts[0]  # the row is last, or new
-            self.of_result(source.node, (record.key or b"").decode(errors="replace"), value, error)
-            return
+            # In a foreign-key join, a row without a partner is the wrong one.
+            row = await self._search(origins, source.key.decode(record.key), ...) if value is None else None
+            if row is None:
+                self.of_result(source.node, (record.key or b"").decode(errors="replace"), value, error)
+                return
+            record = row
         elif source.internal:
             record = record._replace(headers=without_marks(record.headers))
         self._add(source.node.name, origins, record, error, more)
@@ -130,7 +134,10 @@ class Letters:
         return None
 
     async def _search(self, origins: Sequence[Source], key: Any, value: Any) -> ConsumerRecord | None:
-        """The last record with this key and value in a topic of the task. Joins store no places, to save memory."""
+        """The last record with this key and value in a topic of the task; `...` is any value.
+
+        Joins store no places, to save memory.
+        """
         for source in origins:
             if (own := self._task.inputs.by_topic.get(source.topic)) is None:
                 continue
@@ -140,7 +147,7 @@ class Letters:
                 for each in found[::-1]:
                     with suppress(Exception):  # it has failed before
                         is_key = each.offset < end and source.key.decode(each.key) == key
-                        if is_key and decode_value(source.value, each.value, each.headers) == value:
+                        if is_key and (value is ... or decode_value(source.value, each.value, each.headers) == value):
                             return each
         return None
 
