@@ -10,9 +10,7 @@ records behind it. And if the time is in the value, the record's own timestamp s
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Callable, Sequence
-from operator import attrgetter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from statistics import median_high
 from typing import TYPE_CHECKING
 
@@ -22,7 +20,8 @@ from redbroker.streams.timestamps import time_text
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.streams.counts import Counts
-    from redbroker.streams.tasks.inputs import Run
+    from redbroker.streams.stream_time import StreamTime
+    from redbroker.streams.tasks.inputs import Input, Run
 
 
 AHEAD_MS = 600_000
@@ -68,23 +67,45 @@ class Clocks:
         for place, time_ms in enumerate(times_ms):
             if time_ms > seen_ms:
                 if time_ms > seen_ms + jump_ms or time_ms > noted_ms:
-                    run = next(each for each in runs if each[0].source.topic == records[place].topic)
-                    moves[place] = self._move(run, records[place], time_ms, seen_ms)
+                    source = next(each for each, _ in runs if each.source.topic == records[place].topic)
+                    moves[place] = self._move(source, records[place], time_ms, seen_ms)
                 seen_ms = max(seen_ms, moves[place])
             if moves[place] == time_ms:
                 self._only_wrong_ms = None
         return moves
 
-    def _move(self, run: Run, record: ConsumerRecord, time_ms: int, seen_ms: int) -> int:
-        """The time to which a record moves the stream time, which is far before its own."""
-        source, records = run
-        place = bisect_left(records, record.offset, key=attrgetter("offset"))
-        written_ms = clock_ms = self._now_ms()
+    def in_turn(self, time: StreamTime, source: Input, records: Iterable[ConsumerRecord]) -> Iterator[int]:
+        """The times by which records take turns with other topics. -1 for one that will not move the stream time.
+
+        Otherwise all behind it would wait until the other topics have reached its time, and then be late.
+        """
+        jump_ms, ignores = min(AHEAD_MS, self._after_max_ms), self._is_shared and not self._expects_future
+        seen_ms = time.seen_ms
+        for record in records:
+            if (time_ms := source.time_ms(record)) > seen_ms + jump_ms:
+                fails = time_ms > self._known_ms(source, record, seen_ms) + self._after_max_ms
+                if fails or (ignores and time_ms > max(self._written_ms(source, record), seen_ms) + AHEAD_MS):
+                    time_ms = -1
+            seen_ms = time_ms if time_ms > seen_ms else seen_ms
+            yield time_ms
+
+    def _known_ms(self, source: Input, record: ConsumerRecord, seen_ms: int) -> int:
+        """The time with which that of a record is compared, to decide whether it fails."""
+        is_known = source.source.timestamp is not None and record.timestamp_ms > 0
+        return min(self._now_ms(), max(record.timestamp_ms, seen_ms) if is_known else 1 << 62)
+
+    def _written_ms(self, source: Input, record: ConsumerRecord) -> int:
+        """By when a record was written."""
         if source.source.timestamp is not None and record.timestamp_ms > 0:
-            self._check(time_ms, max(record.timestamp_ms, seen_ms))
-            written_ms = min(written_ms, record.timestamp_ms)
-        elif len(later := [*records[place + 1 : place + 1 + WITNESSES], *source.peek(WITNESSES)]) >= WITNESSES:
-            written_ms = min(written_ms, median_high(each.timestamp_ms for each in later[:WITNESSES]))
+            return min(self._now_ms(), record.timestamp_ms)
+        if len(later := source.behind(record, WITNESSES)) == WITNESSES:
+            return min(self._now_ms(), median_high(each.timestamp_ms for each in later))
+        return self._now_ms()
+
+    def _move(self, source: Input, record: ConsumerRecord, time_ms: int, seen_ms: int) -> int:
+        """The time to which a record moves the stream time, which is far before its own."""
+        self._check(time_ms, self._known_ms(source, record, seen_ms))
+        written_ms, clock_ms = self._written_ms(source, record), self._now_ms()
         is_wrong = time_ms > max(written_ms, seen_ms) + AHEAD_MS
         if self._expects_future or not (is_wrong or time_ms > clock_ms + NOTED_MS):
             return time_ms

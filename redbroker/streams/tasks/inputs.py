@@ -15,11 +15,12 @@ from __future__ import annotations
 
 import logging
 import math
+from bisect import bisect_right
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import chain, groupby, islice, repeat
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import logger_name
@@ -64,13 +65,16 @@ class Input:
     operator   receives the records
     one_by_one each record goes through all operators before the next one; see `Subtopology.is_one_by_one`
     rank       decides which of two records with equal timestamps comes first: that of a table, then by topic
+    in_turn    returns the times by which some next records take turns with those of other topics; see `Clocks`
     """
 
-    __slots__ = ("_records", "offset", "one_by_one", "operator", "rank", "source")
+    __slots__ = ("_batch", "_records", "in_turn", "offset", "one_by_one", "operator", "rank", "source")
 
     def __init__(self, source: Source, operator: Operator, offset: int | None, one_by_one: bool = False) -> None:
         self.source, self.operator, self.offset, self.one_by_one = source, operator, offset, one_by_one
         self._records: deque[ConsumerRecord] = deque()
+        self._batch: Sequence[ConsumerRecord] = ()  # taken, and not done
+        self.in_turn: Callable[[Iterable[ConsumerRecord]], Iterator[int]] = lambda records: map(self.time_ms, records)
         self.rank = (not source.is_table, source.topic)
 
     def __len__(self) -> int:
@@ -105,20 +109,24 @@ class Input:
         """Add records that were read."""
         self._records.extend(records)
 
-    def peek(self, most: int) -> list[ConsumerRecord]:
-        """The next records, which stay here."""
-        return list(islice(self._records, most))
+    def behind(self, record: ConsumerRecord, most: int) -> list[ConsumerRecord]:
+        """The records after one that is not done yet."""
+        found: list[ConsumerRecord] = []
+        for records in self._batch, self._records:
+            first = bisect_right(records, record.offset, key=attrgetter("offset"))
+            found += (records[at] for at in range(first, min(len(records), first + most)))
+        return found[:most]
 
     def ends_at(self, log_end: int) -> None:
         """The log has no records from this offset on, also none beyond its high watermark. A failover can lose some."""
 
     def first_ms(self) -> int:
         """The time of the next record."""
-        return self.time_ms(self._records[0])
+        return next(self.in_turn(self._records))
 
     def times_ms(self) -> Iterator[int]:
         """The times of the next records."""
-        return map(self.time_ms, self._records)
+        return self.in_turn(self._records)
 
     def latest_ms(self) -> int:
         """A time that no record before the last one has to wait for."""
@@ -141,11 +149,14 @@ class Input:
                 if self.time_ms(record) > until_ms:
                     count = place
                     break
-        return [records.popleft() for _ in range(count)]
+        self._batch = [records.popleft() for _ in range(count)]
+        return self._batch
 
     def done(self, records: Sequence[ConsumerRecord]) -> None:
         """The next ones of the records that were taken are processed."""
         self.offset = records[-1].offset + 1
+        if self._batch and self._batch[-1].offset < self.offset:
+            self._batch = ()
 
     def skip_to(self, end: int) -> None:
         """Nothing is left before this offset."""

@@ -1,6 +1,7 @@
 """The rows whose last change was left out, with the values that later operations still have: see tasks/left_out.py.
 
 A row of a group is known by a header. Without it, as from an app that stopped at failures, it is known by its value.
+So the value of a row with a header also has a field, which names that of the row: the next change may have no header.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from redbroker.streams.topology import Node, Subtopology
 
 
-STORE, COUNT = "rb-left-out", b"count"
+STORE, COUNT, NAMES = "rb-left-out", b"count", b"+"
 
 
 class LeftRows:
@@ -57,6 +58,8 @@ class LeftRows:
 
     async def has_some(self, node: Node, records: Records) -> bool:
         """Whether the last change of one of these rows was left out."""
+        if not node.parents:
+            await self.load(field + NAMES for one in records.one_by_one() for field in self._fields(node, one)[-1:])
         return await self.load(field for one in records.one_by_one() for field in self._fields(node, one))
 
     async def expect_none(self, node: Node, records: Records) -> None:
@@ -72,8 +75,10 @@ class LeftRows:
     def take(self, node: Node, one: Records) -> Records | None:
         """The change with the value that it really replaces, if that is another one."""
         assert node.rows is not None
-        for field in self._fields(node, one):
+        for field in (fields := self._fields(node, one)):
             if values := self.values(field):
+                if field in (named := self.values(fields[-1] + NAMES)):
+                    self._put(fields[-1] + NAMES, [each for each in named if each != field], 0)
                 old = node.rows[1].decode(values.pop())
                 self._put(field, values, -1)
                 return (
@@ -86,9 +91,12 @@ class LeftRows:
         assert node.rows is not None
         [new] = one.values
         old = (one.old or [None])[0] if node.parents else new._replace(new=None)
-        for field in self._fields(node, one if node.parents else one.with_values([new._replace(old=new.new)]))[:1]:
-            await self.store.load([field, COUNT])
+        fields = self._fields(node, one if node.parents else one.with_values([new._replace(old=new.new)]), named=False)
+        await self.store.load([*fields, *(each + NAMES for each in fields[1:]), COUNT])
+        for field in fields[:1]:
             self._put(field, [*self.values(field), node.rows[1].encode(old)], 1)
+        for field in fields[1:]:
+            self._put(field + NAMES, [*self.values(field + NAMES), fields[0]], 0)
 
     def _put(self, field: bytes, values: list[bytes | None], more: int) -> None:
         texts = [None if each is None else each.decode("latin-1") for each in values]
@@ -100,18 +108,17 @@ class LeftRows:
         assert node.rows is not None
         return blake2b(repr((self._names[node], node.rows[0].encode(key), row)).encode(), digest_size=16).digest()
 
-    def _fields(self, node: Node, one: Records) -> list[bytes]:
+    def _fields(self, node: Node, one: Records, *, named: bool = True) -> list[bytes]:
         """Where the row of a change may be. Changes of groups come from a source, so their node has no parents."""
         assert node.rows is not None
         [key], [change], [headers] = one.keys, one.values, one.headers
         if node.parents:
             return [self.field_of(node, key)]
         fields = [self.field_of(node, key, ROW, bytes(data or b"")) for name, data in headers if name == ROW][-1:]
-        return (
-            fields
-            if change.old is None
-            else [*fields, self.field_of(node, key, node.rows[1].encode(change._replace(new=None)))]
-        )
+        if change.old is None:
+            return fields
+        by_value = self.field_of(node, key, node.rows[1].encode(change._replace(new=None)))
+        return [*(fields or filter(None, self.values(by_value + NAMES) if named else ())), by_value]
 
 
 class PassedView(View):

@@ -229,6 +229,8 @@ class Task:
         self._clocks = Clocks(
             self._clock.now_ms, self._failures.after_max_ms, self.counts, is_shared=max(reached, default=1) > 1
         )
+        for one in inputs:
+            one.in_turn = partial(self._clocks.in_turn, self.time, one)
         self._partitioners = Partitioners(self.subtopology, tasks, self.keys.task, fields.get("partitioner"))
         self._states[b"partitioner"] = self._partitioners
         self.time.arrived(self._clock.now_ms())
@@ -470,9 +472,10 @@ class Task:
                     await self._store()
                 await self._process(part)
             return
-        if failure is not None and not again and self._pipeline.next_ms <= self.time.due_at(self._record_ms):
-            # What is due before the record may have failed, or has too many results, and not the record itself.
-            await self._advance(self.time.due_at(self._record_ms))
+        if failure is not None and not again and await self._fails_before(self._record_ms):
+            due_ms = self.time.due_at(self._record_ms)
+            self.time.seen_ms = max(self.time.seen_ms, due_ms)  # what closes stays closed, also if the record fails
+            await self._advance(due_ms)
             await self._process(runs, again=True)
             return
         if too_many:
@@ -522,6 +525,20 @@ class Task:
         due_ms = self.time.due_at(now_ms)
         while -math.inf < self._pipeline.next_ms <= due_ms and await self._pipeline.advance(due_ms):
             pass
+
+    async def _fails_before(self, now_ms: int) -> bool:
+        """Whether what is due before a record fails, or has too many results. Nothing of it is kept."""
+        self.batch.begin(can_divide=True)
+        try:
+            with cancelled_as_failure():
+                await self._advance_before(now_ms)
+        except StateError:
+            raise
+        except Exception:
+            return True
+        finally:
+            self._roll_back()
+        return False
 
     async def _fail(self, source: Input, record: ConsumerRecord, error: Exception) -> None:
         """Skip a record, store it as a dead letter, or raise its error."""

@@ -63,6 +63,33 @@ async def test_a_record_from_the_future_fails_also_in_a_replay(is_live: bool) ->
     assert await counted(shop(), 61, is_live=is_live) == (PUNCTUAL, 1)
 
 
+@pytest.mark.parametrize(("in_value", "ahead_min"), [(True, 59), (False, 59), (True, 61)])
+async def test_in_a_replay_it_does_not_hold_back_its_topic(app: RedBroker, in_value: bool, ahead_min: int) -> None:
+    options: Any = {"partitions": 1, "dlq": "dead", "timestamp": (lambda each: each["ms"]) if in_value else None}
+    joined = app.stream("orders", **options).join(app.table("prices", **options), lambda order, price: price["n"])
+    joined.repartition(partitions=4).to("out")
+    rows = [(topic, n, MS + n * MINUTE, 0) for n in range(12) for topic in ("prices", "orders")]
+    rows.insert(2, ("orders", 0, MS, ahead_min * MINUTE))
+    async with app.test(start=START) as t:
+        await t.advance("1d")
+        await asyncio.gather(*(
+            app.send(topic, {"n": n, "ms": ms + ahead_ms}, key="k", timestamp_ms=ms if in_value else ms + ahead_ms)
+            for topic, n, ms, ahead_ms in rows
+        ))  # fmt: skip
+        await t.settle()
+        assert sorted(map(int, await t.sent("out"))) == [0] * (ahead_min < 60) + [*range(12)]
+
+
+async def test_a_replay_finds_it_also_in_a_batch_that_is_divided() -> None:
+    """A record fails, so the records that tell when another was written are in other parts."""
+    records = [("k", {"card": "a"}, MS + n * 1000) for n in range(15)]
+    records[1:3] = [("k", {"card": "fast"}, MS + 59 * MINUTE), ("k", {}, MS)]
+    async with shop(in_value=False).test(start=START) as t:
+        await t.advance("1d")
+        await send_together(t, "payments", [*records, ("k", {"card": "end"}, MS + 300 * MINUTE)])
+        assert sorted(await t.sent("counts")) == [b"1", b"13"]
+
+
 @pytest.mark.parametrize(("partitions", "ahead_min"), [(1, 59), (4, 9)])
 async def test_a_record_that_makes_others_late_is_named(
     partitions: int, ahead_min: int, caplog: pytest.LogCaptureFixture

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import RedBroker
+from redbroker import RedBroker, tumbling
 from redbroker.app.retries import history_of
 from redbroker.app.testing.app_test import AppTest
 from redbroker.streams.table import Table
@@ -75,6 +75,32 @@ async def test_rows_without_a_header_are_known_by_their_values(app: RedBroker, m
         for key, cents in [("a", 1), ("b", 2), ("a", None), ("b", None), ("a", "x"), ("a", 10), ("b", 20)]:
             await t.send("orders", {"city": "R", "cents": cents}, key=key)
         assert await totals(app) == {"R": 30}
+
+
+async def test_rows_are_corrected_also_if_their_changes_have_no_header_any_more(
+    app: RedBroker, monkeypatch: Any
+) -> None:
+    sums(app.table("orders", partitions=1, on_failure="skip"))
+    async with app.test() as t:
+        for key, cents in [("a", 1), ("b", 2), ("c", 4), ("c", None), ("a", None), ("b", None), ("c", 40)]:
+            await t.send("orders", {"city": "R", "cents": cents}, key=key)
+        monkeypatch.setattr("redbroker.streams.operators.table_aggregate.ROW", "other")
+        for key, cents in [("a", 10), ("b", 20)]:
+            await t.send("orders", {"city": "R", "cents": cents}, key=key)
+        assert await totals(app) == {"R": 70}
+
+
+@pytest.mark.parametrize(("first", "results", "dead"), [(1, [b"3", b"4"], 1), (0, [b"4"], 2)])
+async def test_a_record_that_fails_does_not_let_a_window_close_twice(
+    app: RedBroker, first: int, results: list[bytes], dead: int
+) -> None:
+    """If the result of the window fails, too, it is closed for good."""
+    windows = app.stream("a", partitions=1, dlq="dead").group_by_key().windowed_by(tumbling("1m")).final()
+    windows.aggregate(int, lambda value, total: total + value).filter(lambda total: 1 / total).to("out")
+    async with app.test() as t:
+        for value, second in [(first, 10), ("bad", 65), (2, 20), (4, 70), (8, 130)]:
+            await t.send("a", value, key="k", timestamp_ms=second * 1000)
+        assert (await t.sent("out"), len(await t.records("dead"))) == (results, dead)
 
 
 async def test_a_row_is_subtracted_although_the_total_then_fails(app: RedBroker) -> None:
