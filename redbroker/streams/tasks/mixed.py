@@ -48,8 +48,11 @@ Part = tuple[str, Records]
 class Mixed:
     """The operators of a task up to where its branches meet. Those after them get ordinary batches."""
 
-    def __init__(self, operators: Mapping[Node, Operator], before: set[Node], task: TaskContext) -> None:
-        """`before`: the nodes whose results meet others."""
+    def __init__(
+        self, operators: Mapping[Node, Operator], before: set[Node], task: TaskContext, is_shared: bool
+    ) -> None:
+        """`before`: the nodes whose results meet others. `is_shared`: later branches meet in a topic."""
+        self._is_shared = is_shared
         self._operators, self._task, self._journal = operators, task, Journal(task.reads)
         self._next: dict[Node, list[tuple[Node, str, int]]] = {}  # node, port, and the distance of its places
         ways = dict.fromkeys(operators, 1)
@@ -58,7 +61,7 @@ class Mixed:
                 self._next[node], ways[node] = [], 0
                 for other in operators:
                     for port in (port for each, port in zip(other.parents, other.ports, strict=False) if each is node):
-                        self._next[node].append((other, port, ways[node]))
+                        self._next[node].append((other, port, ways[node] if node in before else 0))
                         ways[node] += ways[other]
                 ways[node] = max(1, ways[node])
             if isinstance(join := operators[node], TableJoin):
@@ -81,7 +84,10 @@ class Mixed:
                     return None
         topics = [each.topic for each in subtopology.nodes if each.parents and (each.topic or each.operation == "sink")]
         is_shared = len(topics) > 1 and (None in topics or len(set(topics)) < len(topics))  # branches meet in a topic
-        return cls(operators, before, task) if before and not is_shared else None
+        last = {each for each in subtopology.nodes if each not in before and not before.isdisjoint(each.parents)}
+        if is_shared and (len(last) > 1 or any(each.topic and each.parents for each in before | last)):
+            return None
+        return cls(operators, before, task, is_shared) if before else None
 
     def end_of_part(self, now_ms: Sequence[int], first: int, next_ms: float) -> int:
         """Up to which record nothing is due that other branches could notice. `next_ms`: see `Pipeline`."""
@@ -100,6 +106,7 @@ class Mixed:
         batch = placed(batch, range(0, len(order) * self._ways, self._ways))
         for source in set(order):
             waiting[source.source.node].append(("process", batch.where([each is source for each in order])))
+        later: list[tuple[Callable[[Records], Awaitable[None]], Records]] = []
         try:
             for node, operator in self._operators.items():  # in the order of the topology
                 if parts := waiting.pop(node, None):
@@ -107,7 +114,11 @@ class Mixed:
                         await self._collect(node, operator, parts, waiting)
                     else:
                         records, _ = merged(parts)
-                        await getattr(operator, parts[0][0])(records._replace(headers=[*map(tuple, records.headers)]))
+                        records = records._replace(headers=[*map(tuple, records.headers)])
+                        later.append((getattr(operator, parts[0][0]), records))
+            for turn in zip(*(each.one_by_one() if self._is_shared else [each] for _, each in later), strict=True):
+                for (process, _), records in zip(later, turn, strict=True):
+                    await process(records)
         finally:
             self._journal.places, self._journal.written = [], []
 

@@ -83,6 +83,7 @@ APPS: dict[str, Build] = {
     "final windows and a table": lambda a, b, c: final(a, SHORT).join(final(b, SHORT).to_table(), pair, how="left"),
     "streams": lambda a, b, c: twice(a).join(b.merge(c).filter(bool), pair, within=ms(200), how="outer"),
     "three streams": lambda a, b, c: a.join(b, pair, within=ms(100)).join(c, pair, within=ms(100), how="left"),
+    "two branches behind": lambda a, b, c: (x := a.join(b, pair, within=ms(100), how="left"), x.map(str))[0],
     "timers behind": lambda a, b, c: a.merge(b).process(count, on_timer=report),
     "rows that expire behind": lambda a, b, c: a.merge(b).to_table(ttl=ms(300)),
     "sessions behind": lambda a, b, c: a.merge(b).group_by_key().windowed_by(session(ms(100))).final().count(),
@@ -188,6 +189,18 @@ async def test_topics_in_turns_need_hardly_more_calls_than_one_after_the_other()
         return calls
 
     assert await calls_of("ab" * 200, 402) < 1.2 * await calls_of("a" * 400, 100)
+
+
+async def test_branches_behind_a_batch_reach_their_topic_in_turns(app: RedBroker) -> None:
+    batched = list[int]()
+    a, b = (app.stream(each, partitions=1).peek(batched.append) for each in "ab")
+    merged = a.merge(b)
+    merged.to("out")
+    merged.map(lambda value: -value).to("out")
+    async with app.test() as t:
+        await asyncio.gather(*(app.send("ab"[n % 2], n, key="x", timestamp_ms=n) for n in range(1, 5)))
+        assert list(map(int, await t.sent("out"))) == [1, -1, 2, -2, 3, -3, 4, -4]
+    assert batched == [2, 4, 1, 3]
 
 
 async def test_results_and_late_records_have_the_headers_of_their_records(app: RedBroker) -> None:
