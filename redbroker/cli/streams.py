@@ -110,9 +110,8 @@ def reset(
     position, settings = Position.parse(to), settings_for(storage)
     note(position.note)
     if position != Position.parse("start"):
-        note(
-            "app.table and app.global_table are read from their start; other state gets only the records from there on"
-        )
+        note("app.table and app.global_table are read from their start; other state gets only the records from there")
+    note("records that failed are read again: do not resend their old dead letters. Those that were resent come twice")
     if confirm(f"{_deletion(settings, name)}, and continue at {to}", yes=yes, dry_run=dry_run):
         starts = over_redis(settings, lambda cluster: reset_application(cluster, name, position))
         print_result(output, f"deleted the state of {printable(name)}", {"reset": name, "starts": starts})

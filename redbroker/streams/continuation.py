@@ -12,7 +12,7 @@ from typing import TypeVar
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.streams.changes import broken_rule
 from redbroker.streams.description import PRIVATE, Application, Described, Holder, StoredState, SubtopologyDescription
-from redbroker.streams.holders import ends_of, holders_of, is_other, match
+from redbroker.streams.holders import ends_of, holders_of, is_other, match, may_be
 
 D = TypeVar("D", bound=Described)
 
@@ -90,11 +90,15 @@ def _adopt_stores(before: Application, now: Application, warn: Callable[[str], N
     pairs = match(used, before.unused, [each for each in new if each.kind != "topic"])
     _check_rivals(now.id, new)
     read = {topic for part in before.parts for topic in part.topics}
+    left = [each for each in used if not any(each is old for old, _ in pairs)]
     for old, each in pairs:
         if old is not None and (rule := broken_rule(old, each)):
             by = "store" if "ttl" in each.arguments or "final" in each.arguments else "name"
             anew = "" if each.is_whole or each.kind == "rows" else f"let it begin anew with another {by}=…, or "
             raise refused(now.id, f"{each.name!r} has {rule.change.replace('`', '')}", f"undo this, or {anew}")
+        if old is None and (lost := next((one for one in left if may_be(one, each)), None)):
+            problem = f"it is unclear whether {each.name!r} is {lost.name!r}, because more than its name has changed"
+            raise refused(now.id, problem, f"first deploy a version that only names {lost.name!r}, or ")
         if old not in used and any(was in used and one.name in each.rows for was, one in pairs):
             problem = f"{each.name!r} is new, and would subtract rows of {_listed(each.rows)} that it has never added"
             raise refused(now.id, problem, "group a copy that begins empty, .to_stream().to_table(store=…), or ")
@@ -103,8 +107,12 @@ def _adopt_stores(before: Application, now: Application, warn: Callable[[str], N
                 f"The store {each.name!r} goes on with the next record, and lacks those that were processed without it."
             )
         elif each.has_state and old is not None and old.keys != each.keys:
+            fix = " If it puts rows into other groups than before, totals are wrong. Fix: reset the app." * bool(
+                each.rows
+            )
             warn(
-                f"The store {each.name!r} has another function for its keys, times or values. What it has stored stays."
+                f"The store {each.name!r} has another function for its keys, times or values. What it has stored"
+                f" stays.{fix}"
             )
         elif each.has_state and old is not None and old.name != each.name:
             warn(f"The store {each.name!r} continues with the state of {old.name!r}.")

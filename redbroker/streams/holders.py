@@ -143,6 +143,17 @@ def match(used: list[Holder], unused: list[Holder], now: list[Holder]) -> list[t
     return [(was.get(id(new)), new) for new in now]
 
 
+def may_be(old: Holder, new: Holder) -> bool:
+    """Whether a store with a number may have got this name, together with other changes."""
+    one, other = (
+        (each.operation, each.form[1:], [step for step in each.before if step.startswith(MAKE_KEYS)])
+        for each in (old, new)
+    )
+    return (
+        one == other and old.has_state and is_numbered(old) and not is_numbered(new) and broken_rule(old, new) is None
+    )
+
+
 def _continues(old: Holder, new: Holder) -> bool:
     """Whether one continues with what the other has stored. A store that gets another name can begin anew."""
     if new.kind != "store":

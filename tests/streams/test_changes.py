@@ -182,6 +182,16 @@ def test_stores_that_begin_anew_or_are_left_are_logged() -> None:
     assert "'x' is not used any more" in left
 
 
+def test_a_store_that_gets_a_name_and_another_function_at_once_is_refused() -> None:
+    def total(function: Callable[[int, int], int], store: str | None = None) -> Build:
+        return lambda app: app.stream("a").group_by_key().reduce(function, store=store)
+
+    first, other = (lambda one, two: one + two), (lambda one, two: one - two)
+    with pytest.raises(KafkaError, match="unclear whether 'x' is 'reduce-1'"):
+        Deployed(total(first), total(other, "x"))
+    assert Deployed(total(first), total(first, "x"), total(other, "x")).stored.stored_as() == {"x": "reduce-1"}
+
+
 def test_without_functions_in_the_description_only_what_is_clear_continues() -> None:
     named = Deployed(counts(USER, CITY), counts(("user", "x"), CITY), by_earlier_version=True)
     assert named.stored.stored_as() == {"x": "count-1", "count-1": "count-2"}

@@ -90,10 +90,11 @@ class PortProducer:
         return delivery
 
     async def send(
-        self, topic: str, value: bytes | None, *, key: bytes | None, headers: Sequence[tuple[str, bytes | None]]
-    ) -> None:
+        self, topic: str, value: bytes | None, *, key: bytes | None, headers: Sequence[tuple[str, bytes | None]],
+        partition: int | None = None,
+    ) -> None:  # fmt: skip
         """Send a record, together with those of other tasks."""
-        delivery = self.send_nowait(topic, value, key=key, headers=headers)
+        delivery = self.send_nowait(topic, value, key=key, headers=headers, partition=partition)
         await asyncio.sleep(0)
         await self.flush()
         delivery.result()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
+import zlib
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -90,7 +91,10 @@ class RedisSender:
             if await repeated(partial(add, ended=id if failed else ""), timeout_s) != id:
                 return TAKEN
         else:
-            sent = await self.producer.send(topic.name, record.value, key=record.key, headers=record.headers)
+            number = _partition(letter, topic)
+            sent = await self.producer.send(
+                topic.name, record.value, key=record.key, headers=record.headers, partition=number
+            )
             place = Place(topic, sent.partition, id, sent.offset)
         if failed:
             origin = dataclasses.replace(Origin.of(failed).at(place), due_ms=0).pack()
@@ -120,8 +124,9 @@ class PortSender:
         """Kafka's requests cannot send a job with a unique text."""
         if dict(letter.headers).get(UNIQUE):
             return "a job with a unique text can only be sent over Redis"
-        record = letter.record
-        await self.producer.send(letter.history.topic, record.value, key=record.key, headers=letter.headers)
+        record, name = letter.record, letter.history.topic
+        number = _partition(letter, self.cluster.topics()[name])
+        await self.producer.send(name, record.value, key=record.key, headers=letter.headers, partition=number)
         return ""
 
     async def _ask(self, **fields: Any) -> int:
@@ -131,3 +136,10 @@ class PortSender:
 
         response = await Backoff(0.1, 1.0).retry(ask, within_s=self.cluster.settings.storage_timeout_ms / 1_000)
         return int(response.wait_ms)
+
+
+def _partition(letter: Letter, topic: Topic) -> int | None:
+    """The partition that a record came from, if librdkafka has chosen it: the other records of its key are there."""
+    key, origin = letter.record.key, letter.history
+    is_own = letter.header("origin").startswith(f"{topic.name}/")  # and not a part for an internal topic
+    return origin.partition if key and is_own and zlib.crc32(key) % topic.partitions == origin.partition else None

@@ -35,7 +35,7 @@ SHOWN_BYTES = 1 << 20
 SEARCHED, SEARCHED_BYTES = (100, 10_000), 8 << 20
 """Among so many of the last records of its partition, one that a join has stored is looked for."""
 REPORTED_MAX = 10_000
-REPEATS: Headers = [(KEPT, b"it has other results, or still waits in a join, so results would come twice")]
+REPEATS: Headers = [(KEPT, b"it may have other results, or still wait in a join, so results could come twice")]
 
 
 class Task(TaskContext, Protocol):

@@ -47,7 +47,8 @@ def checked(serde: Serde, name: str) -> Serde:
             why = error if first is None else f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
             raise ChangedClass(
                 f"A stored {name} does not fit its type any more ({why})",
-                "give a new field a default, and let a changed one accept its old type, too",
+                "give a new field a default, a renamed one its old name as an alias, and let a changed one accept its"
+                " old type, too",
             ) from None
         if data and data != last and data[0] in b"{[":
             _compare(serde, name, data, value)

@@ -65,7 +65,7 @@ async def test_a_record_that_a_join_keeps_is_sent_again_only_by_name(app: RedBro
         await t.send("one", "x", key="a")
         await t.send("two", 1, key="a")
         [reason] = (await resent(app, t)).left
-        assert "would come twice" in reason
+        assert "could come twice" in reason
         await resent(app, t, Selection(frozenset({(0, 0)}), again=True, corrected=b"5"))
         assert await t.sent("out") == [b"4"]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import zlib
 from collections.abc import Callable
 
@@ -9,7 +10,9 @@ import pytest
 
 from redbroker import RedBroker
 from redbroker.wire.partitioner import partition_of
+from tests.support.command import own_process
 from tests.support.servers import Server
+from tests.support.streams import until_settled
 from tests.support.waiting import until
 
 KEYS = [f"customer-{n}" for n in range(20)]
@@ -47,6 +50,22 @@ async def test_a_join_is_complete_or_warns(
         await t.settle()
     assert (len(joined) < len(KEYS)) == any(".repartition()" in line for line in caplog.messages)
     assert len(caplog.messages) <= 4
+
+
+async def test_a_dead_letter_returns_to_the_partition_that_librdkafka_has_chosen(valkey: Server) -> None:
+    counted, fails = list[object](), [True]
+    app = RedBroker(valkey.unix_url, application_id="shop")
+    orders = app.stream("orders", partitions=4, dlq="dead").peek(lambda order: 1 / (not fails))
+    orders.join(app.table("customers", partitions=4), lambda order, row: row).peek(counted.append)
+    async with app:
+        for topic in "customers", "orders":
+            await send(app, topic, LIBRDKAFKA)
+            await until_settled(app)
+        fails.clear()
+        words = "dlq", "resend", "dead", "--all", "--yes", "--storage", valkey.unix_url
+        assert (await asyncio.to_thread(own_process, *words)).code == 0
+        await until_settled(app)
+    assert len(counted) == len(KEYS)
 
 
 async def test_the_next_process_knows_the_partitioner_of_the_rows(
