@@ -386,10 +386,19 @@ class Task:
         began_ms = self._clock.now_ms()
         await self._store()
         await self.commits.until_stored()
-        topics = [topic for name in self.inputs.by_topic if (topic := self.engine.topics.get(name))]
-        found = await self.engine.log.bounds([(topic, self.partition) for topic in topics])
-        for topic, bounds in zip(topics, found, strict=True):
-            if isinstance(bounds, KafkaError) or bounds.log_end_offset > max(0, self._read_to(topic.name)):
+        own = self.inputs.by_topic
+        before = (self._failures.before(own[name].source.node).values() for name in self.awaited)
+        names = {*own, *(each.topic for some in before for each in some if each is not None)}
+        logs = [
+            (topic, number) for name in names if (topic := self.engine.topics.get(name))
+            for number in ([self.partition] if name in own else range(topic.partitions))
+        ]  # fmt: skip
+        for (topic, _), bounds in zip(logs, await self.engine.log.bounds(logs), strict=True):
+            if isinstance(bounds, KafkaError):
+                return False
+            # Tasks upstream look as if they were at their end while an open transaction hides records from them.
+            read_to = self._read_to(topic.name) if topic.name in own else bounds.last_stable_offset
+            if bounds.log_end_offset > max(0, read_to):
                 return False
         return self._clock.now_ms() - began_ms < LIVE_MS and (not self.awaited or self.inputs.live_until_ms >= 0)
 

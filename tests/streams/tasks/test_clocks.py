@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import RedBroker, tumbling
+from redbroker import Producer, RedBroker, tumbling
 from tests.support.failures import paused
 from tests.support.servers import Server
 from tests.support.streams import send_together
@@ -81,7 +81,7 @@ async def test_in_a_replay_it_does_not_hold_back_its_topic(app: RedBroker, in_va
 
 
 async def test_a_replay_finds_it_also_in_a_batch_that_is_divided() -> None:
-    """A record fails, so the records that tell when another was written are in other parts."""
+    """A record fails, so the records that show when another was written are in other parts."""
     records = [("k", {"card": "a"}, MS + n * 1000) for n in range(15)]
     records[1:3] = [("k", {"card": "fast"}, MS + 59 * MINUTE), ("k", {}, MS)]
     async with shop(in_value=False).test(start=START) as t:
@@ -152,3 +152,18 @@ async def test_an_outage_is_no_idle_time(valkey: Server) -> None:
             sends = await click(30)
         await asyncio.gather(*sends)
         await until(lambda: sum(found) == 40, timeout_s=20)
+
+
+@pytest.mark.long
+async def test_an_open_transaction_upstream_is_no_idle_time(valkey: Server) -> None:
+    app, found = RedBroker(valkey.url, application_id="clicks"), list[int]()
+    groups = app.stream("clicks", partitions=1).group_by(lambda click: "all")
+    groups.windowed_by(tumbling("1s"), idle="1s").final().count().peek(found.append)
+    async with app, Producer(valkey.url, transactional_id="clicks") as producer:
+        now_ms = int(time.time() * 1000)
+        await app.send("clicks", 1, timestamp_ms=now_ms)
+        async with producer.transaction() as t:
+            await t.send("clicks", b"1", timestamp_ms=now_ms)
+            await asyncio.sleep(5)
+        await until(lambda: found, timeout_s=20)
+    assert found == [2]
