@@ -45,6 +45,7 @@ spec:
     metadata:
       labels: {app: valkey, app.kubernetes.io/part-of: redbroker}
     spec:
+      automountServiceAccountToken: false
       containers:
       - args: [--replicaof, 127.0.0.1 1, --appendonly, 'yes', --appendfsync, always, --no-appendfsync-on-rewrite,
           'no', --repl-diskless-load, disabled, --repl-backlog-size, 64mb, --repl-backlog-ttl, '0', --repl-timeout,
@@ -106,6 +107,7 @@ spec:
     metadata:
       labels: {app: voter, app.kubernetes.io/part-of: redbroker}
     spec:
+      automountServiceAccountToken: false
       containers:
       - args: [voter, --host, 0.0.0.0, --data-dir, /data/voter]
         env:
@@ -171,6 +173,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/part-of: redbroker}
     spec:
+      automountServiceAccountToken: false
       containers:
       - args: [cluster, init, --voters, 'voter-0.voter:6400,voter-1.voter:6400,voter-2.voter:6400', --shard,
           'valkey-0.valkey:6379,valkey-1.valkey:6379,valkey-2.valkey:6379']

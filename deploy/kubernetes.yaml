@@ -47,6 +47,7 @@ spec:
       annotations: {prometheus.io/port: '9644', prometheus.io/scrape: 'true'}
       labels: {app: redbroker, app.kubernetes.io/part-of: redbroker}
     spec:
+      automountServiceAccountToken: false
       containers:
       - env:
         - name: POD
@@ -82,7 +83,7 @@ spec:
           periodSeconds: 2
           successThreshold: 3
         resources:
-          limits: {memory: 1Gi}
+          limits: {memory: 3Gi}
           requests: {cpu: '1', memory: 256Mi}
         securityContext:
           allowPrivilegeEscalation: false

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import re
 import socket
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -69,6 +70,10 @@ class Listener:
         """True if clients prove who they are, or can. Then they need rights."""
         return self.requires_login or self.client_auth != "none"
 
+    def shares_port(self, listeners: Iterable[Listener]) -> bool:
+        """Return True if another listener has the same port, on another address."""
+        return any(each.port == self.port != 0 and each.name != self.name for each in listeners)
+
     def address(self, port: int) -> tuple[str, int]:
         """Return the advertised host and port, or else the listening ones. `port` is the real port."""
         if self.advertised:
@@ -96,8 +101,7 @@ def named_listeners(settings: Settings) -> list[Listener]:
             Listener(name="kafka", protocol="plaintext", host=settings.host, port=settings.port, advertised=advertised)
         ]
     listeners = [parse_listener(text) for text in settings.listeners]
-    names = [listener.name for listener in listeners]
-    if repeated := {name for name in names if names.count(name) > 1}:
+    if repeated := {name for name, count in Counter(each.name for each in listeners).items() if count > 1}:
         raise SettingsError(f"listeners: two listeners have the name {min(repeated)}.")
     return listeners
 

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 import anyio
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.ports import is_everywhere, open_port
 from redbroker.broker.authorizer import authorizer_for
 from redbroker.broker.connections.connection import ClientConnection
 from redbroker.broker.connections.frames import SCRATCH_BYTES
@@ -204,9 +205,11 @@ class Server:
             context = self.certificates.context(listener)
             return TlsTransport(listener.name, context, self._encrypted, self.handshakes, connection)
 
-        accepting = await asyncio.get_running_loop().create_server(
-            tls_transport if listener.tls else connection, listener.host, listener.port, backlog=BACKLOG
-        )
+        loop, accept = asyncio.get_running_loop(), tls_transport if listener.tls else connection
+        if is_everywhere(listener.host) and not listener.shares_port(self.listeners):  # else it is only for IPv6
+            accepting = await loop.create_server(accept, sock=open_port(listener.host, listener.port), backlog=BACKLOG)
+        else:
+            accepting = await loop.create_server(accept, listener.host, listener.port, backlog=BACKLOG)
         self._sockets.append(accepting)
         for listening in accepting.sockets:  # accepted sockets inherit this, so half-open connections are closed
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from redbroker.security.addresses import machine_of
+from redbroker.security.addresses import machine_of, normal_address
 
 ANONYMOUS = "User:ANONYMOUS"
 """The principal of a client without a login, as in Kafka."""
@@ -17,7 +17,7 @@ class Session:
     __slots__ = ("host", "listener", "principal")
 
     def __init__(self, host: str, principal: str = ANONYMOUS, listener: str = "") -> None:
-        self.host = host
+        self.host = normal_address(host)
         self.principal = principal
         self.listener = listener
 

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 SetOption = Annotated[list[str], typer.Option("--set", metavar="NAME=VALUE", help="For example log.retention.ms=2d.")]
 UnsetOption = Annotated[list[str], typer.Option("--unset", metavar="NAME", help="Use the default again.")]
+TYPOS_MAX = 200  # the search for each takes milliseconds
 TYPO = 0.94
 """How similar a misspelt name is. Files of Kafka have many other names that are a little less similar."""
 
@@ -119,8 +120,8 @@ def _load(path: Path, settings: Settings, *, storage_is_given: bool) -> dict[str
         shown = [name for name in others if is_name(name)]
         shown += [counted(len(others) - len(shown), "other line")] if len(shown) < len(others) else []
         print(f"note: not loaded, because the cluster does not store them: {', '.join(shown)}", file=sys.stderr)
-    for name in others:
-        if name not in BROKER_CONFIGS and (meant := get_close_matches(name[:100], [*RULES, *BROKER_CONFIGS], 1, TYPO)):
+    for name in [name for name in others if name not in BROKER_CONFIGS][:TYPOS_MAX]:
+        if meant := get_close_matches(name[:100], [*RULES, *BROKER_CONFIGS], 1, TYPO):
             print(printable(f"warning: {name} is not a config; did you mean {meant[0]}?"), file=sys.stderr)
     if others and not configs:
         raise UsageError(f"{path} has no config of the cluster; `redbroker cluster config` shows their names")

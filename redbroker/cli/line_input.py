@@ -12,6 +12,7 @@ from redbroker.base.text_files import MARKS
 
 READ_BYTES = 1 << 20
 """Maximum bytes read from the input at once; bounds the records in flight."""
+CR_FIX = r"tr -s '\r' '\n' < FILE"
 NOT_TEXT = {
     b"\x1f\x8b\x08": "gunzip -c FILE",
     b"PK\x03\x04": "unzip -p FILE, or if it is a spreadsheet, save it as text",
@@ -39,9 +40,10 @@ async def portions(source: int, line_bytes_max: int, advance: Callable[[int], No
             rest = bytearray()
         rest += tail
         if len(rest) > line_bytes_max:
+            fix = f"one record per line (if they end in CR: {CR_FIX})" if b"\r" in rest[:-1] else "one record per line"
             raise UsageError(
                 f"line {number} has more than {line_bytes_max:,} bytes, and the topic does not accept such records;"
-                " fix: write one record per line, or raise max.message.bytes with `redbroker topic config`"
+                f" fix: write {fix}, or raise max.message.bytes with `redbroker topic config`"
             )
     if rest:
         yield [bytes(rest)]

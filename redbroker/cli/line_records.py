@@ -11,6 +11,7 @@ from redbroker.base.errors import UsageError
 from redbroker.base.logs import printable
 from redbroker.cli.json_documents import Documents
 from redbroker.cli.json_records import FIELDS, UTF_16, WHOLE, record_of, unused
+from redbroker.cli.line_input import CR_FIX
 from redbroker.wire.records import NO_TIMESTAMP, Record
 
 NULL = b"NULL"
@@ -53,6 +54,10 @@ class Lines:
             line = line.removesuffix(b"\r")
             if self.number == 1 and b"\0" in line:
                 self._warn(f"zero bytes, which are stored, too. If it is UTF-16 text: {UTF_16}")
+            if b"\r" in line:
+                if self.number == 1 and self.separator and self.separator in line.partition(b"\r")[2]:
+                    raise UsageError(f"the lines end in CR, so they would be one record; fix: {CR_FIX}, or use --json")
+                self._warn(f"a CR, which is stored, too. If it ends a line: {CR_FIX}")
             key: bytes | None = None
             value: bytes | None = line
             if self.separator is None and line == NULL and self.null is None:

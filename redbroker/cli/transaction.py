@@ -109,4 +109,5 @@ def render(seen: dict[str, Any]) -> RenderableType:
     ]
     groups = [f"commits offsets of {', '.join(seen['groups'])}"] if seen["groups"] else []
     shown = table(seen["partitions"]) if seen["partitions"] else "no partitions"
-    return Lines("  ".join(parts), *groups, shown)
+    hidden = any(each["withheld"] is None for each in seen["partitions"])
+    return Lines("  ".join(parts), *groups, shown, *(["offsets need the right Read on the topic"] if hidden else []))

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from redbroker.base.children import python_module
 from redbroker.base.errors import UsageError
 from redbroker.cli.running import run, settings_for
 
@@ -51,8 +51,8 @@ def command(
     _check_certificate(settings, host, port)
     chosen = {name: value for name, value in settings.model_dump().items() if name.startswith(SETTINGS)}
     options = {"port": port, "host": host, "data_dir": str(data_dir), **chosen}
-    words = [sys.executable, "-m", "redbroker.engine.quorum"]
-    os.execve(sys.executable, words, os.environ | {OPTIONS: json.dumps(options)})
+    words = python_module("redbroker.engine.quorum")
+    os.execve(words[0], words, os.environ | {OPTIONS: json.dumps(options)})
 
 
 def with_voters(settings: Settings, host: str, port: int) -> Settings:

@@ -6,10 +6,10 @@ Each worker has its own advertised address, because clients must reach exactly t
 from __future__ import annotations
 
 import contextlib
-import socket
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from redbroker.base.ports import open_port
 from redbroker.broker.listeners import listeners_of
 from redbroker.cli.serve import port_error
 from redbroker.settings.config import SettingsError
@@ -66,9 +66,9 @@ class _Ports:
     def take(self, host: str, first: int, number: int, listener: Listener | None = None) -> int:
         """Return the port of the worker with this number, from 0. Without a listener, it is the HTTP port."""
         port = _next(first, number)
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        shared = listener is not None and listener.shares_port(listeners_of(self._settings))
         try:
-            server = self._opened.enter_context(socket.create_server((host, port), family=family))
+            server = self._opened.enter_context(open_port(host, port, shared=shared))
         except OSError as error:
             if port in self._taken:
                 raise SettingsError(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -13,13 +12,14 @@ from typing import Any
 import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
-from redbroker.base.text_files import as_utf8, env_value
+from redbroker.base.text_files import as_utf8, env_value, toml_of
 from redbroker.settings.config import Settings, setting_name
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, RULES
 from redbroker.settings.kafka_configs.values import HIDDEN, as_text, without_units
 from redbroker.settings.kafka_configs.without_effect import WITHOUT_EFFECT
 
 FILE_BYTES_MAX = 1_048_576
+SECTION_CHARACTERS_MAX = 200
 LINE = re.compile(r"(?:export\s+|-\s+)?([A-Za-z][\w.-]*)(?:\s*[=:]|\s)(.*)")
 NAME = re.compile(r"[a-z]{1,20}([._][a-z]{1,20}){1,9}|[A-Z]{1,20}(_[A-Z]{1,20}){1,9}")
 SETTING_OF = {config: name for name, config in RULES.items()}
@@ -97,7 +97,7 @@ def _pairs(text: str, path: Path) -> Iterator[tuple[str, Any]]:
     with contextlib.suppress(orjson.JSONDecodeError):
         return _of_json(orjson.loads(text), path)
     with contextlib.suppress(ValueError):
-        return _flat(tomllib.loads(text))
+        return _flat(toml_of(text))
     return _of_lines(text, path)
 
 
@@ -116,20 +116,20 @@ def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any
     """TOML reads `num.partitions = 12` as a table `num`."""
     for name, value in table.items():
         if isinstance(value, dict):
-            yield from _flat(value, f"{prefix}{name}.")
+            yield from _flat(value, f"{prefix}{name}."[:SECTION_CHARACTERS_MAX])  # no config has a longer name
         else:
             yield prefix + name, value
 
 
 def _of_lines(text: str, path: Path) -> Iterator[tuple[str, str]]:
-    begun = ""
-    for number, line in enumerate([*text.splitlines(), ""], 1):
-        line = begun + line.strip()
-        if not line or line.startswith(("#", "!")):
+    parts: list[str] = []
+    for number, line in enumerate([*map(str.strip, text.splitlines()), ""], 1):
+        if not parts and (not line or line.startswith(("#", "!"))):
             continue
-        begun = line[:-1] if line.endswith("\\") else ""  # it continues in the next line
-        if begun:
+        parts.append(line.removesuffix("\\"))
+        if line.endswith("\\"):  # it continues in the next line
             continue
-        if not (found := LINE.fullmatch(line)):
+        found, parts = LINE.fullmatch("".join(parts)), []
+        if not found:
             raise UsageError(f"line {number} of {path} is not a config; fix: write NAME=VALUE")
         yield found[1], env_value(found[2])

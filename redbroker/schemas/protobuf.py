@@ -20,7 +20,9 @@ BUILT_IN = ("confluent/", "google/protobuf/", "google/type/")
 """Files that each registry knows."""
 DEPTH_MAX = 100
 MESSAGES_MAX = 256
-BLOCKS = re.compile(r"""//.*|/\*(?s:.*?)\*/|"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|\bmessage\s+(\w+)\s*\{|([{}])""")
+BLOCKS = re.compile(
+    r"""//.*|/\*(?s:.*?)(?:\*/|\Z)|"(?:[^"\\]|\\.)*"?|'(?:[^'\\]|\\.)*'?|\bmessage\s+(\w+)\s*\{|([{}])"""
+)
 """In a .proto file: comments, texts, the start of a message, and other braces."""
 
 

@@ -21,7 +21,7 @@ from redbroker.base.errors import install_fix
 from redbroker.base.timeouts import timeout
 
 T = TypeVar("T")
-LOGIN = re.compile(r"(?<=://)(.*)@")
+LOGIN = re.compile(r"\A([^/]*://)(.*)@")
 NEXT_URL = re.compile(r",\s*(?=https?://)", re.IGNORECASE)
 CONTEXT = re.compile(r"(:\.[^:]*:)?")
 THREADS_MAX = 32
@@ -98,9 +98,9 @@ class Registry:
         self._timeout_s, self.mock = timeout_s, mock
         self._configs: list[dict[str, Any]] = []
         for each in NEXT_URL.split(url):
-            config: dict[str, Any] = dict(*self._configs[:1], url=LOGIN.sub("", each))  # httpx logs the URL
+            config: dict[str, Any] = dict(*self._configs[:1], url=LOGIN.sub(r"\1", each))  # httpx logs the URL
             if login := LOGIN.search(each):  # without one, it has that of the first URL
-                user, _, password = login[1].partition(":")
+                user, _, password = login[2].partition(":")
                 config["basic.auth.user.info"] = f"{unquote(user)}:{unquote(password)}"
             self._configs.append(config | {"timeout": timeout_s, "max.retries": 0})
         for config in self._configs:

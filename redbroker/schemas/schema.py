@@ -65,7 +65,7 @@ def json_text(schema: object, name: str) -> str | None:
         text = schema.read_text("utf-8") if isinstance(schema, Path) else schema
         text = text if isinstance(text, str) else json.dumps(text)
         json.loads(text)
-    except (TypeError, ValueError) as error:
+    except (TypeError, ValueError, RecursionError) as error:
         raise ValueError(
             f"The schema is not JSON: {error}. Fix: pass {name}(…) the text, a dict, or the Path of a file."
         ) from None

@@ -9,6 +9,10 @@ from urllib.parse import urlsplit
 
 PRIVATE = {"local", "internal"}
 """Domains that cannot be bought (RFC 6761, RFC 6762, ICANN's resolution 2024.07.29.06)."""
+CONTAINER_HOSTS = {"host.docker.internal", "host.containers.internal"}
+"""How Prometheus in a container of Docker Desktop or Podman reaches the loopback addresses of its machine."""
+PROBES = frozenset({"/livez", "/readyz"})
+"""Paths without a login or a check of the host, because a kubelet has no login. Their responses are a single word."""
 
 
 def is_address(host: str) -> bool:
@@ -56,6 +60,13 @@ def foreign_host(header: str, own: Collection[str] = (), *, only_here: bool = Fa
     domain = name.rpartition(".")[2]
     private = domain in ("", "localhost") or (not only_here and (domain == name or domain in PRIVATE))
     return "" if private or is_address(name) or name in own else name
+
+
+def loopback_refusal(header: bytes, own: Collection[str] = ()) -> str:
+    """Return why a port on a loopback address has no metrics for this header Host, or else an empty text."""
+    host = foreign_host(header.decode("latin-1"), {*own, *CONTAINER_HOSTS}, only_here=True)
+    danger = "can be the name of another web site, whose page could read this in a browser on this machine"
+    return host and f"{host} {danger}."
 
 
 @functools.lru_cache(1_024)

@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Literal
 
 from redbroker.base import earlier_names
 from redbroker.base.errors import did_you_mean
-from redbroker.base.text_files import as_utf8, env_value
+from redbroker.base.text_files import as_utf8, env_value, toml_of
 from redbroker.settings.cluster_rules import ClusterRules
 from redbroker.settings.fields import Field, field, fields_of
 from redbroker.settings.inner_limits import InnerLimits
@@ -116,18 +116,19 @@ def _names(value: str) -> list[str]:
 
     The names of certificates contain commas, so semicolons are between them. Then commas separate nothing.
     """
-    names = []
-    for each in re.split(r"[;\n]", value):
+    names, has_semicolon = [], ";" in value
+    for each in re.split(r"[;\n]+", value):
         parts = [part for part in re.split(r"(?<!\\),", each) if part.strip()]
         if len({"=" in part for part in parts}) > 1:
             raise ValueError("the names of certificates contain commas, so write ; between names, and \\, in a name")
-        names += [each] if "=" in each or ";" in value else parts
+        names += [each] if "=" in each or has_semicolon else parts
     return [name.strip() for name in names if name.strip()]
 
 
 def _listeners(value: str) -> list[str]:
     """Split a text with listeners. Their options begin with commas, and other people write commas between listeners."""
-    return [each for each in re.split(r"[\s;]+|,(?=[\w-]+=\w+://)", re.sub(r"\s*,\s*", ",", value)) if each]
+    value = ",".join(map(str.strip, value.split(",")))
+    return [each for each in re.split(r"[\s;]+|,(?=[\w-]+=\w+://)", value) if each]
 
 
 def _principals(value: tuple[str, ...]) -> tuple[str, ...]:
@@ -510,17 +511,15 @@ def _stored() -> dict[str, Any]:
     file = _by_setting(_variables()).get("config")
     if not file:
         return {}
-    import tomllib  # most workers have no file
-
     try:
-        stored = tomllib.loads(as_utf8(Path(file).expanduser().read_bytes()).decode())
+        stored = toml_of(as_utf8(Path(file).expanduser().read_bytes()).decode())
     except FileNotFoundError:
         raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, but there is no such file.") from None
     except OSError as error:
         raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, which cannot be read: {error.strerror}.") from None
     except UnicodeDecodeError:
         raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, which is not UTF-8; fix: save it as UTF-8.") from None
-    except tomllib.TOMLDecodeError as error:
+    except (ValueError, RecursionError) as error:
         fix = 'fix: write a line as storage_url = "redis://HOST:PORT", or port = 9092'
         raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, which is not valid TOML: {error}; {fix}.") from None
     for name, value in stored.items():

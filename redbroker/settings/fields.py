@@ -145,7 +145,7 @@ def _list(text: str) -> Any:
     """Return the list that a program has written into a variable, as JSON or as Python shows it."""
     try:
         return literal_eval(text)
-    except (ValueError, SyntaxError):
+    except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
         raise ValueError('expected a list such as ["a", "b"], or no brackets') from None
 
 

@@ -1,10 +1,24 @@
-"""Text files as editors save them."""
+"""Text files as editors save them. Those of 100 kB are read or rejected at once, whatever they repeat."""
 
 from __future__ import annotations
 
+import contextlib
+import json
+import time
+from collections.abc import Callable
+from pathlib import Path
+
 import pytest
 
-from redbroker.base.text_files import as_utf8, password_in, without_quotes
+from redbroker.base.errors import KafkaError, UsageError
+from redbroker.base.text_files import as_utf8, env_value, password_in, without_quotes
+from redbroker.broker.http.login import password_hashes, token_digests
+from redbroker.cli.config import _load
+from redbroker.operations.config_files import read_file
+from redbroker.schemas.protobuf import BLOCKS
+from redbroker.schemas.registry import LOGIN
+from redbroker.schemas.schema import json_text
+from redbroker.settings.config import Settings, SettingsError
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -25,3 +39,54 @@ def test_a_password_ends_with_its_line(end: bytes) -> None:
 def test_quotes_around_a_value_do_not_belong_to_it() -> None:
     assert [without_quotes(each) for each in ("'a'", '"a b"', '""')] == ["a", "a b", ""]
     assert [without_quotes(each) for each in ("'a", '"', "a'b'")] == ["'a", '"', "a'b'"]
+
+
+SIZE = 100_000
+VALUES = [
+    first + each * (SIZE // len(each)) + "@x"[len(each) % 2 :]
+    for first, each in [("a", " "), ("a", "\n"), ("a", " # "), ("a", " #  "), ("1.", "0"), ("[", "["), ("[", "-"),
+                        ("[", "1" + " " * 20 + "+"), ("http", "://"), ("a", ", "), ("", "/* "), ("", '\\"'), ("", "a.")]
+]  # fmt: skip
+FILES = {
+    "spaces": "num.partitions=3\nx.y=a" + " " * SIZE + "b",
+    "dots": "a" + ".a" * (SIZE // 5) + "=1",
+    "dots with quotes": "a" + ' . \'a\'."\\""' * (SIZE // 11) + "=1",
+    "dots in a section": "[a" + ".a" * (SIZE // 20) + "]\n" + "".join(f"k{n}=1\n" for n in range(SIZE // 20)),
+    "brackets": "super_users=" + "[" * (SIZE // 2) + "]" * (SIZE // 2),
+    "braces": "a=" + "{a=" * (SIZE // 3),
+    "digits": "num_partitions=" + "1" * SIZE,
+    "continued lines": "a=" + "b\\\n" * (SIZE // 3),
+}
+
+
+def at_once(read: Callable[..., object], *given: object, refusal: tuple[type[Exception], ...] = (ValueError,)) -> None:
+    """The time is that of the CPU, so a busy machine does not change it. By the square, it is many seconds."""
+    began = time.thread_time()
+    with contextlib.suppress(*refusal):
+        read(*given)
+    assert time.thread_time() - began < 2, (read, str(given)[:50])
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_files_with_settings_and_configs(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (file := tmp_path / "file").write_text(FILES[name])
+    at_once(read_file, file, refusal=(UsageError, KafkaError))
+    monkeypatch.setenv("REDBROKER_CONFIG", str(file))
+    at_once(Settings.load, refusal=(SettingsError,))
+
+
+def test_many_names_and_long_sections(tmp_path: Path) -> None:
+    (file := tmp_path / "file").write_text(json.dumps({"a" * SIZE: dict.fromkeys(map(str, range(1_000)))}))
+    assert sum(map(len, read_file(file)[1])) < 10 * SIZE
+    file.write_text("".join(f"x{n}=1\n" for n in range(SIZE // 9)))
+    at_once(lambda: _load(file, Settings(), storage_is_given=False), refusal=(UsageError,))
+
+
+@pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value[:7]))
+def test_each_kind_of_setting_and_each_other_reader(value: str) -> None:
+    kinds = {(each.type, each.split, each.then, each.pattern): each for each in Settings.model_fields.values()}
+    for read in (*(each.parse for each in kinds.values()), env_value, LOGIN.search, BLOCKS.findall):
+        at_once(read, value)
+    for read in (password_in, password_hashes, token_digests):
+        at_once(read, value.encode())
+    at_once(json_text, value, "Avro")

@@ -25,6 +25,7 @@ from tests.support.raw import (
     request,
     serving_raw,
 )
+from tests.support.servers import free_port
 from tests.support.waiting import until
 
 
@@ -64,6 +65,17 @@ async def test_a_worker_listens_on_each_listener() -> None:
     async with serving_raw(listeners=texts) as server:
         assert server.addresses == {"a": ("127.0.0.1", server.port), "b": ("x.example", 9)}
         assert cast("Any", server.engine.workers).registered == ("127.0.0.1", server.port, None)
+
+
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
+@pytest.mark.parametrize("others", [(), ("b=plaintext://127.0.0.1",)])
+async def test_all_addresses_of_ipv6_include_those_of_ipv4(others: tuple[str, ...]) -> None:
+    port = free_port()
+    async with serving_raw(
+        listeners=[f"{each}:{port}" for each in ("a=plaintext://[::]", *others)], allow_anonymous=True
+    ):
+        for host in ("127.0.0.1", "::1"):
+            socket.create_connection((host, port), 5).close()
 
 
 async def test_before_a_login_only_a_login_is_possible() -> None:

@@ -29,6 +29,7 @@ def test_the_first_separator_ends_the_key() -> None:
     [
         (b"a:b\nab", "line 2 has no key separator"),
         (b"a:1\n\nb:2", "line 2 is empty"),
+        (b"a:1\rb:2\r", "the lines end in CR.*fix: tr"),
         (b"a:NULL", "line 1 has NULL.*--null-marker"),
         (b"NO_HEADERS:a:1", "kafka-console-consumer adds it"),
         (b'a:1\n"b:c":2', "line 2 has the key separator inside quotes"),
@@ -57,6 +58,9 @@ def test_text_that_is_probably_wrong_is_reported_once(capsys: pytest.CaptureFixt
     assert capsys.readouterr().err.count("warning: line 1 has zero bytes") == 1
     assert len(list(lines(key=b",").records([b"Key,Value", b"a,1"]))) == 2
     assert capsys.readouterr().err.count("warning: line 1 has the names of columns") == 1
+    for key, rows in ((None, [b"a\r", b"b\rc\r"]), (b":", [b"a:1\r", b"b:2\rc:3"]), (b":", [b"a:1", b"b:2\r\r"])):
+        assert len(list(lines(key=key).records(rows))) == 2
+        assert capsys.readouterr().err.count("warning: line 2 has a CR") == 1
     assert list(lines(key=b":").records([b'"a":"JSON"']))
     assert capsys.readouterr().err == ""
     list(lines(json=True).records([b'{"value": 1, "Key": 2, "id": 3}', b'{"value": 1, "more": 2}']))

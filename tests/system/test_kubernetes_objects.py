@@ -13,6 +13,11 @@ import yaml
 
 from deploy.kubernetes.single_files import build, files, package
 from redbroker import __version__
+from redbroker.base.units import size_bytes
+from redbroker.broker.memory_limit import RECENT_SHARE
+from redbroker.console.__main__ import MEMORY_BYTES_MAX as CONSOLE_BYTES_MAX
+from redbroker.settings.config import Settings
+from redbroker.wire.records import RECORDS_BYTES_MAX
 from tests.interface.deployment import unchangeable
 from tests.support.kubernetes import (
     PRODUCTION,
@@ -96,6 +101,22 @@ def test_all_pods_meet_the_standard_restricted() -> None:
                 "readOnlyRootFilesystem": True, "allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]},
             }  # fmt: skip
             assert "hostPort" not in str(container) and "'host'" not in str(container)
+
+
+def test_no_pod_gets_a_token_for_the_api_of_kubernetes() -> None:
+    assert {each["spec"].get("automountServiceAccountToken") for each in templates()} == {False}
+
+
+def test_a_worker_may_use_all_the_memory_that_its_own_limits_allow() -> None:
+    settings, program_bytes = Settings(), 150 << 20
+    requests = settings.frame_bytes_in_flight_max + settings.frame_bytes_max + RECORDS_BYTES_MAX
+    responses = 2 * settings.frame_bytes_in_flight_max + settings.fetch_bytes_max + settings.read_overshoot_bytes
+    others = settings.tier_cache_bytes + settings.compaction_keys_bytes_max + CONSOLE_BYTES_MAX + program_bytes
+    workers = [each for pod in templates() for each in pod["spec"]["containers"] if "9644" in str(each.get("ports"))]
+    assert len(workers) > 2
+    for each in workers:
+        limit = size_bytes(each["resources"]["limits"]["memory"])
+        assert limit > requests + responses + others + limit // RECENT_SHARE
 
 
 def test_pods_can_read_their_secrets_and_have_this_version() -> None:

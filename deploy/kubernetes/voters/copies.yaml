@@ -19,6 +19,7 @@ spec:
   template:
     metadata: {labels: {app: valkey, app.kubernetes.io/part-of: redbroker}}
     spec:
+      automountServiceAccountToken: false
       securityContext: {runAsNonRoot: true, runAsUser: 999, fsGroup: 999, seccompProfile: {type: RuntimeDefault}}
       topologySpreadConstraints:
         - maxSkew: 1

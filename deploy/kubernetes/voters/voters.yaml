@@ -19,6 +19,7 @@ spec:
   template:
     metadata: {labels: {app: voter, app.kubernetes.io/part-of: redbroker}}
     spec:
+      automountServiceAccountToken: false
       securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, seccompProfile: {type: RuntimeDefault}}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -58,6 +59,7 @@ spec:
     metadata: {labels: {app.kubernetes.io/part-of: redbroker}}
     spec:
       restartPolicy: OnFailure
+      automountServiceAccountToken: false
       securityContext: {runAsNonRoot: true, runAsUser: 10001, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: cluster-init

@@ -40,6 +40,7 @@ spec:
       serviceAccountName: redbroker
       enableServiceLinks: false  # otherwise, a Service named redbroker-http replaces REDBROKER_HTTP_PORT
       terminationGracePeriodSeconds: 40  # preStop, drain_ms and a margin
+      automountServiceAccountToken: false
       securityContext: {runAsNonRoot: true, runAsUser: 10001, seccompProfile: {type: RuntimeDefault}}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -75,7 +76,8 @@ spec:
           lifecycle:
             # Time to remove this pod from the endpoints before SIGTERM.
             preStop: {exec: {command: [sleep, "3"]}}
-          resources: {requests: {cpu: "1", memory: 256Mi}, limits: {memory: 1Gi}}
+          # The limit is above what the worker allows itself, so it slows clients down before the kernel ends it.
+          resources: {requests: {cpu: "1", memory: 256Mi}, limits: {memory: 3Gi}}
           securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
 ---
 apiVersion: policy/v1

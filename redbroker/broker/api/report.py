@@ -3,6 +3,7 @@
 * `redbroker/admin/reports/index.py` lists the reports. Another name is UNSUPPORTED_VERSION.
 * A report omits the topics, groups and transactional ids that the client may not describe.
 * A queue needs the right on its group and on all its topics. Its jobs need Read on the topics.
+* Where an open transaction begins, and which dead letters were resent, needs Read on the topic.
 * The report `principal` is the name of the client itself, and needs no right.
 """
 
@@ -52,6 +53,7 @@ API = api(
 
 RIGHTS = {
     "topic.configs": Right.DESCRIBE_CONFIGS_TOPIC,
+    "topic.resent": Right.READ_TOPIC,
     "topic": Right.DESCRIBE_TOPIC,
     "group": Right.DESCRIBE_GROUP,
     "transaction": Right.DESCRIBE_TRANSACTIONAL_ID,

@@ -33,7 +33,7 @@ from redbroker.broker.audit import Event
 from redbroker.broker.listeners import advertised_hosts
 from redbroker.broker.logins.passwords import FAILURE_S, PasswordChecks
 from redbroker.broker.session import Session
-from redbroker.security.addresses import foreign_host, is_loopback
+from redbroker.security.addresses import PROBES, is_loopback, loopback_refusal
 from redbroker.security.principals import NoPrincipalError, subject
 from redbroker.settings.config import SettingsError
 from redbroker.settings.secret_files import shown
@@ -48,8 +48,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 log = logging.getLogger("redbroker.broker.http_login")
 
-PROBES = frozenset({"/livez", "/readyz"})
-"""Paths without a login, because a kubelet has none. Their responses are a single word."""
 METRICS = frozenset({"/healthz", "/metrics"})
 FILE_BYTES_MAX = 1 << 20
 TOKEN_CHARACTERS_MIN = 16
@@ -61,12 +59,7 @@ NO_LOGIN = (
     "The HTTP port has no login, and other machines can connect, so it serves only /livez and /readyz."
     " fix: set http_users_file, http_tokens_file or http_client_subjects, or http_allow_anonymous."
 )
-CONTAINER_HOSTS = {"host.docker.internal", "host.containers.internal"}
-"""How Prometheus in a container of Docker Desktop or Podman reaches the loopback addresses of its machine."""
-FOREIGN_HOST = (
-    "{} can be the name of another web site, whose page could read this in a browser on this machine."
-    " fix: use an IP address, localhost or an advertised name; or set a login, or http_allow_anonymous.\n"
-)
+HOST_FIX = "fix: use an IP address, localhost or an advertised name; or set a login, or http_allow_anonymous."
 
 
 class HttpLogin:
@@ -91,7 +84,7 @@ class HttpLogin:
                 "Passwords and tokens for the HTTP port can be read on their way, because it does not use TLS."
                 " fix: set http_tls, or encrypt the connection outside of the worker."
             )
-        self._hosts = advertised_hosts(settings) | CONTAINER_HOSTS
+        self._hosts = advertised_hosts(settings)
         self._any_host = settings.http_allow_anonymous
         self._passwords, self._tokens_seen = PasswordChecks(1), PasswordChecks(1)
         self._warned = False
@@ -111,9 +104,8 @@ class HttpLogin:
 
     def _foreign(self, scope: Scope) -> PlainTextResponse | None:
         """Return the response to a request that a page of another web site can have sent, or None."""
-        sent = dict(scope["headers"]).get(b"host", b"").decode("latin-1")
-        host = "" if self._any_host else foreign_host(sent, self._hosts, only_here=True)
-        return PlainTextResponse(FOREIGN_HOST.format(host), 403) if host else None
+        refusal = "" if self._any_host else loopback_refusal(dict(scope["headers"]).get(b"host", b""), self._hosts)
+        return PlainTextResponse(f"{refusal} {HOST_FIX}\n", 403) if refusal else None
 
     async def _rejection(self, scope: Scope) -> PlainTextResponse | None:
         """Return the response to a request without a valid login, or None."""
@@ -229,7 +221,7 @@ def token_digests(content: bytes) -> list[bytes]:
     """
     found = []
     for number, line in lines(content):
-        token = re.sub(rb"(?i)^(authorization:)?\s*bearer\s+|\s+#.*", b"", line).strip(b"'\"")
+        token = re.sub(rb"(?i)^(authorization:)?\s*bearer\s+|(?<!\s)\s+#.*", b"", line).strip(b"'\"")
         if len(token) < TOKEN_CHARACTERS_MIN:
             raise ValueError(
                 f"the token in line {number} has fewer than {TOKEN_CHARACTERS_MIN} characters;"

@@ -32,6 +32,7 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from redbroker.base.ports import listening_socket
 from redbroker.broker.connections.handshakes import Handshakes
 from redbroker.broker.connections.tls_transport import CHUNK_BYTES, TlsTransport
 from redbroker.broker.http.console_login import ConsoleLogin
@@ -215,9 +216,3 @@ class HttpServer(Uvicorn):
     def port(self) -> int:
         """The real port. `http_port` may be 0."""
         return int(self._socket.getsockname()[1])
-
-
-def listening_socket(host: str, port: int) -> socket.socket:
-    """Return a bound socket on the first address of the host."""
-    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
-    return socket.create_server(address[:2], family=family)

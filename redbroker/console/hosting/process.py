@@ -12,13 +12,13 @@ import contextlib
 import logging
 import signal
 import socket
-import sys
 import time
 from asyncio.subprocess import PIPE, Process
 from typing import TYPE_CHECKING
 
 import orjson
 
+from redbroker.base.children import python_module
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.timeouts import timeout
 
@@ -88,7 +88,7 @@ class ConsoleProcess:
     async def _start(self) -> Process:
         descriptor = self._listener.fileno()
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "redbroker.console", str(descriptor), stdin=PIPE, pass_fds=(descriptor,),
+            *python_module("redbroker.console"), str(descriptor), stdin=PIPE, pass_fds=(descriptor,),
             start_new_session=True,  # Ctrl-C is for the worker, which then ends this process
         )  # fmt: skip
         assert process.stdin is not None

@@ -21,13 +21,13 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, cast
 
 from redbroker.base.background import stop
+from redbroker.base.children import python_module
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.quorum.changes import ask_voters, newest_state, target_of
 from redbroker.engine.quorum.copy_changes import find_run_id, until
@@ -179,7 +179,7 @@ class LocalCluster:
         return Process(name, port, self._directory, [binary, *words, "-"])
 
     def _voter(self, name: str, port: int) -> Process:
-        words = [sys.executable, "-m", "redbroker", "voter", "--port", str(port), "--data-dir"]
+        words = [*python_module("redbroker"), "voter", "--port", str(port), "--data-dir"]
         return Process(name, port, self._directory, [*words, str(self._directory / name)])
 
     @contextlib.asynccontextmanager

@@ -13,6 +13,7 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from redbroker.base.ports import open_port
 from redbroker.engine.quorum.port_access import PortAccess
 
 log = logging.getLogger(__name__)
@@ -71,10 +72,10 @@ class VoterPort:
 
     def listen(self, host: str, port: int) -> tuple[str, int]:
         """Open the port at all addresses of a host, and return the first. Raises OSError."""
-        found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        for family, *_, address in found:
+        found = socket.getaddrinfo(host or "::", port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        for *_, address in found:
             try:
-                opened = socket.create_server(address[:2], family=family, backlog=1_024)
+                opened = open_port(str(address[0]), port, backlog=1_024)
             except OSError as error:
                 if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT) and len(found) > 1:
                     continue  # `localhost` has an IPv6 address also on machines without IPv6

@@ -144,9 +144,12 @@ def _load(name: str) -> Any:
     """Import a provider. Raises `StorageError`."""
     import pkgutil  # most processes have no provider
 
-    if os.getcwd() not in sys.path:
-        sys.path.append(os.getcwd())  # as with `python -m`
     try:
+        try:
+            pkgutil.resolve_name(name)
+        except ImportError:  # only then are modules taken from the current folder
+            if os.getcwd() not in sys.path:
+                sys.path.append(os.getcwd())
         provider = pkgutil.resolve_name(name)()
         _ = provider.get_credentials
         return provider

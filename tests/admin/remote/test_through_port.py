@@ -205,8 +205,12 @@ def test_a_user_who_may_only_look_changes_nothing(shop: Teams) -> None:
     admin.out("user create carol --password-file", shop.file("carol", "carol-secret"))
     admin.out("acl add carol -o describe --topic b.* --group b.* --transactional-id b.* --cluster")
     admin.out("acl add carol -o read --topic b.dead")
+    admin.out("topic create b.done -p 1")  # empty, so that only its report is read
     carol = shop.user("carol", password="carol-secret")
     assert carol.json("lag b.billing")[0]["lag"] > 0
+    [hidden], [seen] = (each.json("transaction describe b.open")["partitions"] for each in (carol, admin))
+    assert hidden == seen | {"first_offset": None, "withheld": None} and seen["withheld"]
+    assert "offsets need the right Read" in carol.out("transaction describe b.open")
     for line, right in {
         "topic describe b.orders": "DescribeConfigs Topic",
         "topic config b.orders --set retention.ms=1": "AlterConfigs Topic",
@@ -214,6 +218,7 @@ def test_a_user_who_may_only_look_changes_nothing(shop: Teams) -> None:
         "topic trim b.orders --before end -y": "Delete Topic",
         "topic delete b.orders -y": "Delete Topic",
         "consume b.orders": "Read Topic",
+        "dlq list b.done": "Read Topic",
         f"produce b.orders --file {lines}": "Write Topic",
         "dlq resend b.dead --all -y": "Write Topic",
         "group seek b.billing --to end -y": "Read Topic",
@@ -224,6 +229,7 @@ def test_a_user_who_may_only_look_changes_nothing(shop: Teams) -> None:
         "acl remove bob -y": "Alter Cluster",
     }.items():
         assert f"User:carol does not have the right {right}." in carol.error(line), line
+    admin.out("topic delete b.done -y")
     admin.out("acl remove carol -y")
     admin.out("user delete carol -y")
     assert "carol" not in shop.redis.out("acl list") + shop.redis.out("user list")

@@ -259,3 +259,27 @@ def test_an_app_whose_state_fills_redis_is_alive_but_not_ready_until_it_has_room
             assert redis.command("EXISTS", *redis.command("KEYS", "*store:rows")) == 1
     assert caplog.messages.count(problem) == 1
     assert "The streams of shop continue." in caplog.messages
+
+
+@pytest.mark.parametrize(("address", "foreign"), [("127.0.0.1", 403), ("localhost", 403), ("0.0.0.0", 200)])
+def test_a_loopback_port_gives_other_web_sites_only_the_probes(address: str, foreign: int) -> None:
+    """Prometheus reaches a port that is open to other machines by any name."""
+
+    async def respond(path: str) -> server.Response:
+        return server.Response(200, b"")
+
+    def status(path: str, host: str) -> int:
+        with contextlib.closing(http.client.HTTPConnection("localhost", port, timeout=10)) as connection:
+            connection.request("GET", path, headers={"Host": host})
+            return connection.getresponse().status
+
+    with server.HttpThread(address, port := free_port(), respond):
+        for host in ("shop.example", "billing.shop.svc:8080"):
+            assert [status(path, host) for path in ("/metrics", "/healthz?a", "/livez", "/readyz")] == [
+                foreign,
+                foreign,
+                200,
+                200,
+            ]
+        for host in ("localhost:8080", "10.1.2.3:8080", "[::1]:8080", "host.docker.internal:8080"):
+            assert status("/metrics", host) == 200

@@ -21,7 +21,9 @@ import h11
 
 from redbroker.base.background import stop
 from redbroker.base.earlier_names import logger_name
+from redbroker.base.ports import listening_socket
 from redbroker.base.timeouts import timeout
+from redbroker.security.addresses import PROBES, is_loopback, loopback_refusal
 from redbroker.settings.config import SettingsError
 
 log = logging.getLogger(logger_name(__name__))
@@ -51,7 +53,8 @@ class HttpThread:
     """
 
     def __init__(self, host: str, port: int, respond: Callable[[str], Awaitable[Response]]) -> None:
-        self._socket, self._respond = listening_socket(host, port), respond
+        self._socket, self._respond = own_socket(host, port), respond
+        self._only_here = is_loopback(self._socket.getsockname()[0])
         self._loop, self._stopping = asyncio.SelectorEventLoop(), asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="redbroker-http", daemon=True)
         self._connections: dict[asyncio.Task[None], socket.socket] = {}  # the oldest one first
@@ -101,8 +104,11 @@ class HttpThread:
     async def _response(self, request: h11.Request) -> Response:
         if request.method not in (b"GET", b"HEAD"):
             return Response(405, b"This port accepts only GET and HEAD.\n")
+        path, host = request.target.partition(b"?")[0].decode("latin-1"), dict(request.headers).get(b"host", b"")
+        if self._only_here and path not in PROBES and (refusal := loopback_refusal(host)):
+            return Response(403, f"{refusal} Fix: use an IP address or localhost, also in a proxy.\n".encode())
         try:
-            return await self._respond(request.target.partition(b"?")[0].decode("latin-1"))
+            return await self._respond(path)
         except Exception:
             log.exception("A request for %r has failed.", request.target[:100])
             return Response(500, b"The request has failed. The log of the app has the reason.\n")
@@ -116,11 +122,10 @@ def encoded(http: h11.Connection, request: h11.Request, response: Response) -> b
     return head if request.method == b"HEAD" else head + body
 
 
-def listening_socket(host: str, port: int) -> socket.socket:
+def own_socket(host: str, port: int) -> socket.socket:
     """Open a port on the first address of a host."""
     try:
-        family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        opened = socket.create_server(address[:2], family=family)
+        opened = listening_socket(host, port)
     except (OSError, UnicodeError) as error:
         in_use = getattr(error, "errno", None) == errno.EADDRINUSE
         problem = f"Port {port} of {host} is in use" if in_use else f"Port {port} of {host} cannot be opened: {error}"
