@@ -71,6 +71,7 @@ class RedBroker(StreamSources):
         mails = app.queue("mails", value=str)  # see docs/queues.md and docs/jobs.md
         app.around_process(lambda: (yield))
         app.around_job(lambda job: (yield))
+        app.around_handler(lambda ctx: (yield))
 
         clicks = app.stream("clicks", partitions=4)  # see docs/streams.md
         clicks.join(app.table("users", partitions=4), lambda click, user: {**click, **user}).to("known-clicks")
@@ -179,6 +180,12 @@ class RedBroker(StreamSources):
         """Register a generator that runs around each job of this process: see `redbroker.app.calls.hooks`."""
         self._declared.check_not_running("a hook", "register it")
         self._declared.hooks.job.append(Hook(hook, "job"))
+        return hook
+
+    def around_handler(self, hook: H) -> H:
+        """The same for each call of a subscription's handler. The hook can take its `Context` or `BatchContext`."""
+        self._declared.check_not_running("a hook", "register it")
+        self._declared.hooks.handler.append(Hook(hook, "ctx"))
         return hook
 
     def around_process(self, hook: H) -> H:

@@ -11,6 +11,7 @@ from copy import deepcopy
 from os.path import basename
 from typing import Any
 
+from redbroker.base.callables import signature_of
 from redbroker.streams.records import Records
 from redbroker.streams.topology import wrong
 
@@ -23,10 +24,7 @@ POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR
 
 def takes_key(function: Callable[..., Any], others: int = 0) -> bool:
     """Whether a function needs two arguments, besides `others`: then it gets key and value, otherwise the value."""
-    try:
-        parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):  # some functions that are written in C
-        return False
+    parameters = signature_of(function).parameters.values()
     needed = [each for each in parameters if each.kind in POSITIONAL and each.default is each.empty]
     return len(needed) == 2 + others
 
@@ -96,11 +94,7 @@ def check_initial(function: Callable[[], Any]) -> None:
 
 def _accepts(function: Callable[..., Any], arguments: int) -> bool:
     try:
-        signature = inspect.signature(function)
-    except (TypeError, ValueError):  # some functions that are written in C
-        return True
-    try:
-        signature.bind(*range(arguments))
+        signature_of(function).bind(*range(arguments))
     except TypeError:
         return False
     return True

@@ -18,7 +18,8 @@ import asyncio
 import contextlib
 import inspect
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, Protocol, get_args
 
 from redbroker.app.calls.context import Context
@@ -26,6 +27,8 @@ from redbroker.app.calls.django_connections import close_broken_connections, use
 from redbroker.app.calls.hooks import Hook, around, around_plain
 from redbroker.app.calls.threads import Threads
 from redbroker.app.sending.handler_call import CURRENT, HandlerCall
+from redbroker.base.background import running_loop
+from redbroker.base.callables import check_callable, is_wrapped, layers_of, signature_of, yields
 from redbroker.client.clock import Clock
 from redbroker.client.errors import as_exception
 
@@ -37,6 +40,7 @@ if TYPE_CHECKING:
 
 Parameter = inspect.Parameter
 BY_POSITION = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
+NOT_RUN = (CoroutineType, GeneratorType, AsyncGeneratorType)
 LATE_MAX = 200
 """Calls that may still run in threads after `timeout_s`. With more, the app stops: threads cannot be cancelled."""
 
@@ -73,31 +77,31 @@ class Handler:
         self.name = getattr(function, "__qualname__", type(function).__qualname__)
         if not callable(function):
             raise TypeError(f"{function!r} is not a handler: it cannot be called.")
-        inner = function if inspect.isroutine(function) or inspect.isclass(function) else type(function).__call__
-        if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in (function, inner)):
+        layers = layers_of(function, decorated=False)  # only a call shows whether a decorator runs what it wraps
+        if any(map(yields, layers)):
             raise TypeError(f"{self.name} yields, so calling it runs nothing. Fix: return, or `await ctx.send(…)`.")
         self._function, self._timeout_s, self._clock = function, timeout_s, clock or Clock()
         self._is_cancelled, self._kind = is_cancelled, kind
-        self._async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(inner)
+        self.is_async = any(map(inspect.iscoroutinefunction, layers))  # then it runs in the event loop
+        self._awaiting = set[asyncio.Task[Any] | None]()  # they await what a plain function has returned
         self.value_type: Any = Parameter.empty
         """The annotation of the value, if there is one."""
         if signature is None:
-            self._positions, self._names = self._arguments(parameters_of(function))
+            self._positions, self._names = self._arguments(list(signature_of(function).parameters.values()))
             needs_context = 1 in self._positions or 1 in self._names.values()
         else:
             needs_context = signature.needs_job
         self.needs_context = needs_context or bool(hooks) or in_child is not None
         """Whether the function has a parameter for the context, or hooks or a child need it."""
         self._bind = self._by_signature if signature is None else signature.bind
-        self._loop_hooks = [each for each in hooks if self._async or each.is_async]
+        self._loop_hooks = [each for each in hooks if self.is_async or each.is_async]
         self._plain_hooks = [each for each in hooks if each not in self._loop_hooks]
         self._is_bare = not (timeout_s or self._loop_hooks)  # then a call needs no context managers
         self._threads, self._in_child = threads or Threads(), in_child
 
-    @property
-    def is_async(self) -> bool:
-        """Whether the function runs in the event loop."""
-        return self._async
+    def can_stop(self, task: asyncio.Task[Any]) -> bool:
+        """Whether a cancellation of this task would stop its call now."""
+        return self.is_async or task in self._awaiting
 
     async def run(self, value: Any, context: Any, results: Results | None = None) -> Any:
         """Call the function and return its result, when all that it sends is stored, or is in `results`.
@@ -115,7 +119,8 @@ class Handler:
                 return result
             limited = self._clock.timeout(self._timeout_s) if self._timeout_s else contextlib.nullcontext()
             async with limited as call.limit:
-                result = await (self._call_in_hooks if self._loop_hooks else self._call)(value, context)
+                async with around(self._loop_hooks, context) if self._loop_hooks else contextlib.nullcontext():
+                    result = await self._in_time(self._call(value, context))
                 await call.finish()
                 return result
         except TimeoutError as error:
@@ -125,7 +130,7 @@ class Handler:
         except (Exception, KeyboardInterrupt):
             raise
         except BaseException as error:
-            if isinstance(error, GeneratorExit) and current_task() is not task:
+            if isinstance(error, GeneratorExit) and not (running_loop() and asyncio.current_task() is task):
                 raise  # the event loop was closed and Python deletes this coroutine
             if isinstance(error, asyncio.CancelledError) and task.cancelling() and self._is_cancelled():
                 raise
@@ -138,7 +143,8 @@ class Handler:
 
     def call_here(self, value: Any, context: Any) -> Any:
         """Call a plain function with its plain hooks in this thread, without a time limit."""
-        return with_connections(self._call_plain, *self._bind(value, context), context)
+        args, kwargs = self._bind(value, context)
+        return with_connections(self._call_plain, args, kwargs, context, lambda work: asyncio.run(self._awaited(work)))
 
     def check_threads(self) -> None:
         """Raise RuntimeError if too many calls still run after `timeout_s`."""
@@ -154,12 +160,31 @@ class Handler:
         if self._in_child is not None:
             return await self._call_in_child(self._in_child, context)
         args, kwargs = self._bind(value, context)
-        if self._async:
+        if self.is_async:
             if uses_django():
                 await close_broken_connections()
-            return await self._function(*args, **kwargs)
-        result = await self._threads.run(with_connections, self._call_plain, args, kwargs, context)
-        return await result if inspect.isawaitable(result) else result  # an async function in a wrapper that is not
+            result = await self._function(*args, **kwargs)
+            return await self._awaited(result) if type(result) in NOT_RUN else result
+        call = with_connections, self._call_plain, args, kwargs, context
+        if self._plain_hooks:
+            return await self._threads.run_with_loop(self._await_in_loop, *call)
+        result = await self._threads.run(*call, lambda result: result)
+        return await self._await_in_loop(result) if is_not_run(result) else result
+
+    async def _await_in_loop(self, result: Any) -> Any:
+        """Finish the call of an async function in a wrapper that is not async."""
+        self._awaiting.add(task := asyncio.current_task())
+        try:
+            if uses_django():
+                await close_broken_connections()
+            return await self._in_time(self._awaited(result))
+        finally:
+            self._awaiting.discard(task)
+
+    async def _awaited(self, result: Any) -> Any:
+        if not inspect.isawaitable(result):
+            raise TypeError(f"{self.name} returned a generator, which runs nothing. Fix: return a value.")
+        return await self._awaited(result) if type(result := await result) in NOT_RUN else result
 
     async def _call_in_child(self, function: InChild, context: Any) -> Any:
         """The time limit does not include the start of a child: its hooks may take longer than a call."""
@@ -173,31 +198,25 @@ class Handler:
                 limit.reschedule(loop.time() + left_s)
             return await function.run(child, context)
 
-    async def _call_in_hooks(self, value: Any, context: Any) -> Any:
+    async def _in_time(self, work: Awaitable[Any]) -> Any:
         """Hooks see the end of the time limit as the error that it is for the job."""
-        async with around(self._loop_hooks, context):
-            try:
-                return await self._call(value, context)
-            except asyncio.CancelledError as error:
-                call, task = CURRENT.get(), asyncio.current_task()
-                if call and call.limit and call.limit.expired() and task and task.cancelling() == 1:
-                    raise self._too_late(error) from None
-                raise
+        try:
+            return await work
+        except asyncio.CancelledError as error:
+            call, task = CURRENT.get(), asyncio.current_task()
+            if call and call.limit and call.limit.expired() and task and task.cancelling() == 1:
+                raise self._too_late(error) from None
+            raise
 
     def _too_late(self, cancelled: BaseException | None) -> TimeoutError:
         """The error after `timeout_s`. The traceback of the cancellation shows where the function was."""
         late = TimeoutError(f"{self.name} took longer than timeout_s ({self._timeout_s}).")
         return late.with_traceback(None if cancelled is None else cancelled.__traceback__)
 
-    def _call_plain(self, args: list[Any], kwargs: dict[str, Any], context: Any) -> Any:
-        if not self._plain_hooks:
+    def _call_plain(self, args: list[Any], kwargs: dict[str, Any], context: Any, finish: Callable[[Any], Any]) -> Any:
+        with around_plain(self._plain_hooks, context) if self._plain_hooks else contextlib.nullcontext():
             result = self._function(*args, **kwargs)
-        else:
-            with around_plain(self._plain_hooks, context):
-                result = self._function(*args, **kwargs)
-        if inspect.isgenerator(result) or inspect.isasyncgen(result):
-            raise TypeError(f"{self.name} returned a generator, which runs nothing. Fix: return a value.")
-        return result
+            return finish(result) if is_not_run(result) else result
 
     def _by_signature(self, *available: Any) -> tuple[list[Any], dict[str, Any]]:
         args = [available[each] for each in self._positions]
@@ -209,6 +228,7 @@ class Handler:
         needed = [each for each in own if each.default is Parameter.empty and each.kind is not Parameter.VAR_POSITIONAL]
         context = next((each for each in own if is_context(each.annotation, self._kind)), None)
         value = next((each for each in [*needed, *own] if each is not context), None)
+        check_callable(self._function, self.name, [each for each in own if each not in (value, context)])
         if value is None:
             raise TypeError(f"{self.name} has no parameter for the record's value.")
         if value.name == "self" and inspect.isfunction(self._function):
@@ -216,7 +236,7 @@ class Handler:
         rest = [each for each in needed if each not in (value, context)]
         if context is None and rest and rest[0].annotation in (Parameter.empty, Any) and rest[0].kind in BY_POSITION:
             context = rest.pop(0)
-        if rest and not hasattr(self._function, "__wrapped__"):  # its decorator may pass the others
+        if rest and not is_wrapped(self._function):  # its decorator may pass the others
             names = ", ".join(each.name for each in rest)
             raise TypeError(
                 f"{self.name} needs {names}, but a handler is called with the value and, at most, a"
@@ -232,19 +252,9 @@ class Handler:
         return positions, {each.name: passed[id(each)] for each in own if id(each) in passed}
 
 
-def parameters_of(function: Callable[..., Any]) -> list[Parameter]:
-    """The function's parameters, with annotations as types if they can be resolved.
-
-    A function written in C may hide its parameters: it is called with the value.
-    """
-    for evaluated in (True, False):
-        try:
-            return list(inspect.signature(function, eval_str=evaluated).parameters.values())
-        except ValueError:  # written in C
-            break
-        except Exception:  # an annotation names what is imported for type checkers only
-            continue
-    return [Parameter("value", Parameter.POSITIONAL_ONLY)]
+def is_not_run(result: Any) -> bool:
+    """Whether a plain function has returned work instead of doing it."""
+    return type(result) in NOT_RUN or inspect.isawaitable(result)
 
 
 def is_context(annotation: Any, kind: type) -> bool:
@@ -254,11 +264,3 @@ def is_context(annotation: Any, kind: type) -> bool:
     if isinstance(annotation, type):
         return issubclass(annotation, kind)
     return any(is_context(each, kind) for each in get_args(annotation))
-
-
-def current_task() -> asyncio.Task[Any] | None:
-    """The current task; None outside of an event loop."""
-    try:
-        return asyncio.current_task()
-    except RuntimeError:
-        return None

@@ -1,4 +1,4 @@
-"""Code of the user that runs around the work of a process, and around each job.
+"""Code of the user that runs around the work of a process, and around each job and each call of a handler.
 
     @app.around_job
     def with_session(job: Job):
@@ -17,6 +17,7 @@ from typing import Any
 
 from redbroker.app.calls.django_connections import with_connections
 from redbroker.app.calls.threads import Threads
+from redbroker.base.callables import check_callable, layers_of, signature_of, yields
 
 
 class Hook:
@@ -27,20 +28,28 @@ class Hook:
 
     def __init__(self, function: Callable[..., Any], *takes: str) -> None:
         name = getattr(function, "__qualname__", repr(function))
-        self.is_async = inspect.isasyncgenfunction(function)
-        if not (self.is_async or inspect.isgeneratorfunction(function)):
-            raise TypeError(f"The hook {name} has no `yield`. Fix: write `yield` between its start and its end.")
-        signature = inspect.signature(function)
-        self._count = min(len(takes), len(signature.parameters))
+        layers = layers_of(function)
+        generator = next(filter(yields, layers), None)
+        if generator is None or any(map(inspect.iscoroutinefunction, layers)):
+            raise TypeError(
+                f"The hook {name} has no `yield`, or an async decorator. Fix: `yield` between start and end."
+            )
+        self._function, self.is_async = function, inspect.isasyncgenfunction(generator)
+        signature = signature_of(function)
+        parameters = list(signature.parameters.values())
+        self._count = min(len(takes), sum(each.kind < each.KEYWORD_ONLY for each in parameters))
+        check_callable(function, name, parameters[self._count :])
         try:
             signature.bind(*takes[: self._count])
         except TypeError:
             raise TypeError(f"The hook {name} has other parameters. Fix: def {name}({', '.join(takes)}).") from None
-        self._manager: Any = (contextlib.asynccontextmanager if self.is_async else contextlib.contextmanager)(function)
+        manager: Any = contextlib.asynccontextmanager if self.is_async else contextlib.contextmanager
+        self._manager = manager(lambda generator: generator)
 
     def __call__(self, *arguments: Any) -> Any:
         """The context manager for one use."""
-        return self._manager(*arguments[: self._count])
+        made = self._function(*arguments[: self._count])
+        return made if hasattr(made, "__aenter__" if self.is_async else "__enter__") else self._manager(made)
 
 
 class Hooks:
@@ -49,6 +58,7 @@ class Hooks:
     def __init__(self) -> None:
         self.process: list[Hook] = []
         self.job: list[Hook] = []
+        self.handler: list[Hook] = []
 
     @contextlib.asynccontextmanager
     async def around_process(self) -> AsyncIterator[None]:

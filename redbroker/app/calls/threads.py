@@ -15,7 +15,7 @@ import contextvars
 import functools
 import queue
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
@@ -85,6 +85,39 @@ class Threads:
         except asyncio.CancelledError:
             self.late += future.cancelled()
             raise
+
+    async def run_with_loop(self, finish: Callable[[Any], Awaitable[Any]], call: Callable[..., Any], *args: Any) -> Any:
+        """`run`, with a function as last argument. It waits while this task runs `finish` in the thread's context."""
+        loop, outcome = asyncio.get_running_loop(), Future[Any]()
+        asked: asyncio.Future[Any] = loop.create_future()
+
+        def wait(work: Any) -> Any:
+            loop.call_soon_threadsafe(asked.set_result, (work, contextvars.copy_context()))
+            return outcome.result()
+
+        thread = asyncio.create_task(self.run(call, *args, wait))
+        try:
+            await asyncio.wait([thread, asked], return_when=asyncio.FIRST_COMPLETED)
+            if asked.done():
+                work, context = asked.result()
+                tokens = [variable.set(value) for variable, value in context.items()]
+                try:
+                    outcome.set_result(await finish(work))
+                except BaseException as error:
+                    outcome.set_exception(error)
+                    if isinstance(error, GeneratorExit):  # Python deletes the coroutine of a closed event loop
+                        raise
+                    if not isinstance(error, Exception):  # the thread would turn a cancellation into a failure
+                        await asyncio.gather(thread, return_exceptions=True)
+                        raise
+                finally:
+                    for token in tokens:
+                        with contextlib.suppress(ValueError):  # that happens in any context
+                            token.var.reset(token)
+            return await thread
+        finally:
+            thread.cancel()
+            outcome.cancel()
 
     def close(self) -> None:
         """End each thread after its current call. `run` must not be called any more."""

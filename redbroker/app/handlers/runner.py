@@ -11,11 +11,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from redbroker.app.calls.chain import Chain
+from redbroker.app.calls.hooks import Hook
 from redbroker.app.calls.runner import Runner
 from redbroker.app.handlers.batch_executor import BatchExecutor
 from redbroker.app.handlers.batch_processor import BatchProcessor
@@ -61,7 +62,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
 
     def __init__(
         self, subscription: Subscription, instance: Running, sender: Sender, settings: Mapping[str, Any],
-        exclusive: asyncio.Lock,
+        exclusive: asyncio.Lock, hooks: Sequence[Hook],
     ) -> None:  # fmt: skip
         connection, producer, clock = instance.connection, instance.producer, sender.clock
         self.subscription, self._connection, self._clock = subscription, connection, clock
@@ -85,7 +86,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self.commits = SubscriptionCommits(
             self.consumer, self._done, exclusive, counting=subscription.dlq is not None, outbox=self.outbox, batch=batch
         )
-        self._chain = Chain(subscription.topic.name, subscription.group, clock, self._is_cancelled, instance.failures)
+        name = subscription.topic.name
+        self._chain = Chain(name, subscription.group, clock, self._is_cancelled, instance.failures, hooks)
         self.processor = (RecordProcessor if subscription.batch is None else BatchProcessor)(
             subscription, self.consumer, self.commits, sender, self._chain, self.outbox
         )

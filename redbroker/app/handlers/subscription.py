@@ -8,13 +8,14 @@ from dataclasses import dataclass, fields
 from typing import Any, Literal
 
 from redbroker.app.calls.context import Context
-from redbroker.app.calls.handler import Handler, is_context, parameters_of
+from redbroker.app.calls.handler import Handler, is_context
 from redbroker.app.config import SubscriptionConfig
 from redbroker.app.handlers.batch_context import BatchContext
 from redbroker.app.retries import Retry
 from redbroker.app.topics.declared import DeclaredTopic
 from redbroker.app.values.value_types import check_value_type
 from redbroker.base.arguments import check_numbers, whole_number
+from redbroker.base.callables import signature_of
 from redbroker.base.retry_topics import retry_pattern, retry_topic
 from redbroker.client.config import configure
 from redbroker.engine.groups.errors import check_group_id
@@ -97,7 +98,7 @@ class Subscription:
     def check_handler(self) -> str | None:
         """Return the log line for a wrong annotation. Raises TypeError if the handler cannot handle these records."""
         is_batch = self.batch is not None
-        for each in parameters_of(self.handler) if callable(self.handler) else ():
+        for each in signature_of(self.handler).parameters.values() if callable(self.handler) else ():
             if is_batch and is_context(each.annotation, Context):
                 raise TypeError(f"With batch, {each.name} cannot be a Context. Fix: annotate it with BatchContext.")
             if not is_batch and each.annotation is BatchContext:

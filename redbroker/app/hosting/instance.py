@@ -177,7 +177,8 @@ class Instance:
         settings = declared.config.given(ConsumerConfig)
         if any(each.exactly_once for each in declared.subscriptions):
             keep_context(asyncio.get_running_loop())
-        self.handlers = [SubscriptionRunner(each, self, sender, settings, exclusive) for each in declared.subscriptions]
+        shared = settings, exclusive, declared.hooks.handler
+        self.handlers = [SubscriptionRunner(each, self, sender, *shared) for each in declared.subscriptions]
         self.jobs = [QueueRunner(*each, self, sender, declared.hooks.job, self._processes) for each in self._workers]
         if declared.topology.nodes:
             self.streams = StreamRunner(

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import Awaitable
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from redbroker.base.background import Tasks
 from redbroker.base.errors import KafkaError
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
+CanStop = Callable[[asyncio.Task[Any]], bool]
 
 WATCH_S = 0.1
 """A job that runs for longer waits for its cancellation, which needs a subscription in Redis."""
@@ -54,13 +55,13 @@ class Attempt:
         )  # fmt: skip
         return await repeated(begin)
 
-    async def run(self, call: Awaitable[T], attempts: set[Attempt], *, can_stop: bool) -> T:
+    async def run(self, call: Awaitable[T], attempts: set[Attempt], *, can_stop: CanStop) -> T:
         """Await the call of the function. Meanwhile, this is one of `attempts`.
 
-        `can_stop`: if the job is cancelled, so is the current task.
+        `can_stop`: if the job is cancelled, so is the current task, as soon as this returns True for it.
         """
-        task = asyncio.current_task() if can_stop else None
-        timer = self._loop.call_later(WATCH_S, lambda: self._tasks.start(self._watch(task)))
+        task = asyncio.current_task()
+        timer = self._loop.call_later(WATCH_S, lambda: self._tasks.start(self._watch(task, can_stop)))
         self._is_running = True
         attempts.add(self)
         try:
@@ -109,10 +110,12 @@ class Attempt:
         """The field with the last report, unless that is stored."""
         return {} if self._progress is None or self._progress is self._stored else {"progress": self._progress}
 
-    async def _watch(self, task: asyncio.Task[object] | None) -> None:
+    async def _watch(self, task: asyncio.Task[object] | None, can_stop: CanStop) -> None:
         await self._results.wait_for_cancel(self._id)
         self.is_cancelled = True
         if task is not None:
+            while not can_stop(task):  # noqa: ASYNC110
+                await asyncio.sleep(WATCH_S)
             task.cancel()
 
     async def _store_progress(self) -> None:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.processes.template import TemplateError
-from redbroker.app.jobs.attempt import Attempt
+from redbroker.app.jobs.attempt import Attempt, CanStop
 from redbroker.app.jobs.job import Job, TryAgain
 from redbroker.app.jobs.job_results import encode_error, encode_result, result_type
 from redbroker.app.jobs.signature import Signature, UnknownCall
@@ -75,7 +75,7 @@ class Callee(NamedTuple):
     retry: Retry
     signature: Signature | None
     encode: Callable[[Any], bytes]  # what the handler returns
-    can_stop: bool
+    can_stop: CanStop
     ended: Attempts
 
 
@@ -93,7 +93,7 @@ class JobProcessor:
             in_child = processes.functions.get((queue.name, name))
             handler = chain.handler(each.function, each.timeout_s, Job, each.signature, in_child)
             encode = bytes if in_child else functools.partial(encode_result, kind=result_type(each.function))
-            can_stop, ended = handler.is_async or each.own_process, reporter.attempts[name]
+            can_stop, ended = (lambda _: True) if each.own_process else handler.can_stop, reporter.attempts[name]
             self._callees[name] = Callee(name, handler, each.retry, each.signature, encode, can_stop, ended)
         self._by_head = {each.signature.head: each for each in self._callees.values() if each.signature}
         self._only = self._callees.get(ONLY)

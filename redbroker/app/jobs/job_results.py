@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, get_args, get_origin
 
+from redbroker.base.callables import signature_of
 from redbroker.base.error_text import cause_of
 from redbroker.client.serializers import JSON, serializer_for
 from redbroker.streams.values.serdes import Serde
@@ -19,7 +20,7 @@ __all__ = ["JobError", "decode_result", "encode_error", "encode_result", "has_su
 
 BYTES_MAX = 1 << 20
 SUCCEEDED = "The job has succeeded, but"
-UNTYPED = (None, Any, inspect.Signature.empty)
+UNTYPED = (type(None), Any, inspect.Signature.empty)
 
 
 class JobError(Exception):
@@ -33,11 +34,10 @@ def result_type(function: Callable[..., Any] | None) -> Any:
     """The type that a function returns by its annotation; Any without one."""
     if function is None:
         return Any
-    try:
-        found = inspect.signature(function, eval_str=True).return_annotation
-    except Exception:  # it is written in C, or an annotation names what is imported for type checkers only
-        return Any
-    return Any if found in UNTYPED else found
+    found = signature_of(function).return_annotation
+    if get_origin(found) in (Awaitable, Coroutine) and get_args(found):
+        found = get_args(found)[-1]
+    return Any if found in UNTYPED or isinstance(found, str) else found
 
 
 @functools.lru_cache(maxsize=256)

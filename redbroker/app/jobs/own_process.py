@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -59,9 +58,6 @@ class ChildFunction:
         job.followed = Reporter(report) if wants_result(record) else None
         with child_sends():
             result = self._handler.call_here(value, job)
-        if inspect.isawaitable(result):
-            getattr(result, "close", lambda: None)()
-            raise TypeError(f"{self._handler.name} returned a coroutine. Fix: remove own_process=True.")
         return encode_result(result, self._result_type) if wants_result(record) else b""
 
     async def run(self, child: Child, job: Job) -> Any:

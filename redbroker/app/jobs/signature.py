@@ -11,16 +11,16 @@ from __future__ import annotations
 import functools
 import inspect
 import re
-import sys
 from collections.abc import Callable, Mapping
-from types import SimpleNamespace, UnionType
-from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
+from types import UnionType
+from typing import Annotated, Any, Union, get_args, get_origin
 
 from pydantic import GetPydanticSchema, PlainSerializer, PlainValidator, TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
 from pydantic_core import core_schema
 
 from redbroker.app.jobs.job import Job
+from redbroker.base.callables import check_callable, is_wrapped, signature_of
 from redbroker.client.differences import difference
 from redbroker.client.serializers import has_structs, reason
 
@@ -40,24 +40,23 @@ class Signature:
         self._function, self._name = function, name
         self.head = f'{{"function":"{name}"'.encode()
         """The value of its jobs up to the first comma, as `encode` writes it."""
-        self._parameters = list(inspect.signature(function).parameters.values())
-        self._job = next((each.name for each in self._parameters if self._is_job(each)), None)
+        self._parameters = list(signature_of(function).parameters.values())
+        self._job = next((each.name for each in self._parameters if is_job(each.annotation)), None)
         self._sent = inspect.Signature([each for each in self._parameters if each.name != self._job])
         kinds = {each.kind: each.name for each in self._parameters}
         self._more_args, self._more_kwargs = kinds.get(Parameter.VAR_POSITIONAL), kinds.get(Parameter.VAR_KEYWORD)
         self._positions = [each.name for each in self._sent.parameters.values() if each.kind < Parameter.VAR_POSITIONAL]
         self._needs_positions = Parameter.POSITIONAL_ONLY in kinds or self._more_args is not None
         self._by_position = [each for each in self._parameters if each.kind < Parameter.VAR_POSITIONAL]
-        if (
-            not self._needs_positions
-        ):  # but a decorator may expect the required ones by position, as most calls have them
-            is_wrapped = hasattr(function, "__wrapped__")
-            self._by_position = [each for each in self._by_position if is_wrapped and each.default is Parameter.empty]
+        if not self._needs_positions:  # but a decorator may expect the required ones by position, as in most calls
+            wrapped = is_wrapped(function)
+            self._by_position = [each for each in self._by_position if wrapped and each.default is Parameter.empty]
         if field := next((each.name for each in self._parameters if isinstance(each.default, FieldInfo)), None):
             raise TypeError(f"{name} would get a Field as {field}. Fix: `{field}: Annotated[…, Field(…)] = default`.")
         if self._positions[:1] == ["self"]:
             raise TypeError(f"{name} has the parameter `self`. Fix: remove it. For the attempt, write `job: Job`.")
-        if all(self._type_of(each) is not None for each in self._sent.parameters.values()):
+        check_callable(function, name, self._sent.parameters.values())
+        if not any(isinstance(each.annotation, str) for each in self._sent.parameters.values()):
             _ = self._adapter  # otherwise a type may be defined further down in its module
 
     @property
@@ -98,7 +97,8 @@ class Signature:
         self.named(args, kwargs)
         raise TypeError(
             f"A worker would not call {self._name} with these arguments: {first}. Fix: pass values of the annotated"
-            " types, or annotate the exact type. Else pass what JSON has: a list for a tuple, str(…) for a UUID."
+            " types, or annotate the exact type. Else pass what JSON has: a list for a tuple, str(…) for a UUID. A type"
+            " that is imported under TYPE_CHECKING counts as none."
         )
 
     def decode(self, value: bytes) -> dict[str, Any]:
@@ -126,15 +126,18 @@ class Signature:
     @functools.cached_property
     def _adapter(self) -> TypeAdapter[Any]:
         def schema(_: Any, handler: Any) -> core_schema.CoreSchema:
-            fields, more = {}, None
+            fields, more, now = {}, None, signature_of(self._function).parameters
             for each in self._sent.parameters.values():
-                kind: Any = self._type_of(each) or Any
+                kind = now[each.name].annotation
+                kind = Any if kind is Parameter.empty or isinstance(kind, str) else kind
                 try:
                     found = strictly(handler.generate_schema(with_structs(kind)))
                 except Exception:
+                    if isinstance(self._function, functools.partial) and each.name in self._function.keywords:
+                        continue
                     raise TypeError(
                         f"A job cannot have the parameter `{each}` of {self._name}: JSON cannot store this type. Fix:"
-                        " pass an id, or use a dataclass or a pydantic model."
+                        " pass an id, or use a dataclass or a pydantic model whose types are not under TYPE_CHECKING."
                     ) from None
                 if each.kind is Parameter.VAR_KEYWORD:
                     more = found
@@ -152,24 +155,12 @@ class Signature:
 
         return TypeAdapter(Annotated[Any, GetPydanticSchema(schema)])
 
-    def _is_job(self, parameter: Parameter) -> bool:
-        """Whether it is annotated with `Job` or `Job | None`."""
-        kind = self._type_of(parameter)
-        if kind is None:  # imported for type checkers only
-            return re.fullmatch(r"(\w+\.)?Job( \| None)?", str(parameter.annotation)) is not None
-        return kind is Job or (get_origin(kind) in (Union, UnionType) and Job in get_args(kind))
 
-    def _type_of(self, parameter: Parameter) -> Any:
-        """The annotation as a type. None if it names something that does not exist, at least not yet."""
-        if parameter.annotation is Parameter.empty:
-            return Any
-        function = inspect.unwrap(getattr(self._function, "func", self._function))  # also in a partial
-        names = getattr(function, "__globals__", None) or vars(sys.modules[type(function).__module__])
-        holder = SimpleNamespace(__annotations__={"it": parameter.annotation})
-        try:
-            return get_type_hints(holder, names, include_extras=True)["it"]
-        except NameError:
-            return None
+def is_job(kind: Any) -> bool:
+    """Whether an annotation is `Job` or `Job | None`."""
+    if isinstance(kind, str):  # imported for type checkers only
+        return re.fullmatch(r"'?(\w+\.)*(Optional\[)?(\w+\.)*Job(\]| \| None)?'?", kind) is not None
+    return kind is Job or (get_origin(kind) in (Union, UnionType) and Job in get_args(kind))
 
 
 def strictly(schema: Any) -> Any:

@@ -11,7 +11,6 @@ reasons, and `handler_types.py` the same check for type checkers.
 from __future__ import annotations
 
 import dataclasses
-import functools
 import inspect
 import re
 from collections.abc import Callable, Collection
@@ -20,6 +19,8 @@ from typing import Annotated, Any, NewType, Union, get_args, get_origin
 
 from pydantic import BaseModel
 from typing_extensions import is_protocol, is_typeddict
+
+from redbroker.base.callables import is_wrapped
 
 PROMOTED = {(int, float), (int, complex), (float, complex)}
 """Type checkers accept the first for the second."""
@@ -47,13 +48,6 @@ def check_value_type(
     if batch or never_worked or lacks_a_field(passed, annotation):
         raise TypeError(message)
     return message
-
-
-def is_wrapped(function: Any) -> bool:
-    """Whether a decorator is called first. It may convert the value, as `pydantic.validate_call` does."""
-    while isinstance(function, functools.partial) and not hasattr(function, "__wrapped__"):
-        function = function.func
-    return hasattr(function, "__wrapped__") or hasattr(type(function).__call__, "__wrapped__")
 
 
 def differs(passed: Any, annotation: Any) -> bool:

@@ -20,7 +20,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
-from types import CodeType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Self, get_args, get_type_hints
 from uuid import UUID
 
@@ -28,6 +28,7 @@ import orjson
 from pydantic import BaseModel
 from pydantic_core import from_json, to_json
 
+from redbroker.base.callables import signature_of
 from redbroker.streams.values.serdes import JSON, TEXT, Serde
 from redbroker.streams.values.shapes import BLANKS, NESTED, PLAIN, by_shape, with_shape
 from redbroker.streams.values.stored_fields import ChangedClass, checked, warn_once
@@ -294,7 +295,11 @@ def hints(named: Any, name: str | None = None) -> list[Any]:
     try:
         found = get_type_hints(named)
     except Exception:  # for example, a name that is only imported for type checkers
-        return []
+        if not isinstance(named, type | FunctionType | MethodType):
+            return []
+        signature = signature_of(named)
+        found = {each.name: each.annotation for each in signature.parameters.values()}
+        found["return"] = signature.return_annotation
     return list(found.values()) if name is None else list(get_args(found.get(name)) or [found.get(name)])
 
 

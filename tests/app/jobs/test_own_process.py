@@ -260,8 +260,8 @@ async def test_in_a_test_it_runs_in_a_thread_and_can_be_cancelled() -> None:
         done.set()
 
 
-async def test_async_functions_are_rejected(valkey: Server) -> None:
-    app = RedBroker(valkey.url)
+def test_async_functions_are_rejected() -> None:
+    app = RedBroker()
     queue = app.queue("work", retry=Retry(attempts=1))
 
     async def work(number: int) -> None: ...
@@ -271,10 +271,6 @@ async def test_async_functions_are_rejected(valkey: Server) -> None:
             declare(own_process=True)(work)
         with pytest.raises(TypeError, match="own_process = 4 is wrong"):
             declare(own_process=4)(abs)
-    wrapped = queue.function(own_process=True, result=True, name="wrapped")(lambda: work(1))
-    async with app:
-        with pytest.raises(JobError, match=r"returned a coroutine\. Fix"):
-            await (await wrapped.send()).result(timeout_s=30)
 
 
 # --- an app in a process of its own ---------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import functools
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -153,3 +154,51 @@ def test_an_old_version_does_not_convert_what_a_new_one_sends() -> None:
     for arguments in b'{"code":"01234"}', b'{"codes":{"1":["02"]}}':
         with pytest.raises(UnknownCall):
             Signature(old, "f").decode(b'{"function":"f","arguments":%b}' % arguments)
+
+
+# --- the changes that docs/jobs.md allows -----------------------------------------------------------------------------
+
+ID = UUID(int=1)
+CHANGES = {  # the parameters and a call, before and after; what new code gets of an old job; and old code of a new one
+    "reorder": ("a: int, b: str", "1, 'x'", "b: str, a: int", "'x', 1", {"a": 1, "b": "x"}, {"a": 1, "b": "x"}),
+    "add": ("a: int", "1", "a: int, b: int = 2", "1", {"a": 1, "b": 2}, {"a": 1}),
+    "add and pass": ("a: int", "1", "a: int, b: int = 2", "1, 3", {"a": 1, "b": 2}, None),
+    "add in between": ("a: int, c: int = 0", "1, 5", "a: int, b: Box = None, c: int = 0", "1, c=5",
+                       {"a": 1, "b": None, "c": 5}, {"a": 1, "c": 5}),
+    "remove": ("a: int, b: int", "1, 2", "a: int, b: int = 0", "1", {"a": 1, "b": 2}, None),
+    "remove the first": ("a: int, b: int", "1, 2", "b: int, a: int = 0", "2", {"a": 1, "b": 2}, None),
+    "remove at last": ("a: int, b: int = 0", "1", "a: int", "1", {"a": 1}, {"a": 1, "b": 0}),
+    "rename": ("a: int", "1", "b: int = 0, a: int = 0", "1", {"a": 1, "b": 0}, None),
+    "rename at last": ("b: int = 0, a: int = 0", "1", "b: int", "1", {"b": 1}, {"a": 0, "b": 1}),
+    "type": ("a: int", "1", "a: int | UUID", "ID", {"a": 1}, None),
+    "type at last": ("a: int | UUID", "ID", "a: UUID", "ID", {"a": ID}, {"a": ID}),
+    "number to text": ("a: int", "1", "a: int | str", "'1'", {"a": 1}, None),
+    "one to many": ("a: int", "1", "a: int | list[int]", "[1]", {"a": 1}, None),
+    "to a class": ("a: int", "1", "a: int | Box", "Box(1)", {"a": 1}, None),
+    "to a struct": ("a: int", "1", "a: int | Point", "Point(1)", {"a": 1}, None),
+    "text to enum": ("a: str", "'x'", "b: Size = None, a: str = ''", "Size.SMALL", {"a": "x", "b": None}, None),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("form", ["({})", "(job: Job, {})", "({}, /)", "({}, *more: int)", "({}) decorated"])
+def test_each_allowed_change_works_in_both_directions(form: str) -> None:
+    def version(parameters: str, call: str) -> tuple[Callable[[bytes], Any], bytes]:
+        names, (head, decorated, _) = dict(globals()), form.format(parameters).partition(" decorated")
+        exec(f"def f{head}: return {{k: v for k, v in locals().items() if len(k) == 1}}", names)
+        function = functools.wraps(names["f"])(lambda *a, **k: names["f"](*a, **k)) if decorated else names["f"]
+        signature = Signature(function, "f")
+
+        def run(value: bytes) -> Any:
+            try:
+                args, kwargs = signature.bind(signature.decode(value), None)
+            except UnknownCall:  # the job is left to the other version
+                return None
+            return function(*args, **kwargs)
+
+        return run, signature.encode(*eval(f"(lambda *a, **k: (a, k))({call})"))
+
+    for name, (before, old_call, after, new_call, in_new, in_old) in CHANGES.items():
+        if "/" not in form or "=" not in new_call:
+            (old, old_job), (new, new_job) = version(before, old_call), version(after, new_call)
+            assert (new(old_job), old(new_job)) == (in_new, in_old), name
+            assert new(new_job) is not None, name

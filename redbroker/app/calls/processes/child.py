@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import logging
 import os
 import socket
@@ -13,6 +14,7 @@ from typing import Any
 from redbroker.app.calls.log_fields import log_fields
 from redbroker.app.calls.processes.failures import rebuild
 from redbroker.app.calls.processes.forking import ending_of
+from redbroker.app.calls.processes.logs import write
 from redbroker.app.calls.processes.messages import Message, encode, receive
 from redbroker.app.calls.processes.programs import kill_with_programs
 from redbroker.app.calls.processes.template import Template, TemplateError
@@ -42,7 +44,7 @@ class Child:
     def __init__(self, template: Template) -> None:
         self.pid = 0
         self._is_idle = self._has_ended = False
-        self._template = template
+        self._template, self._context = template, contextvars.copy_context()
         self._writer: asyncio.StreamWriter | None = None
         self._answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         self._reported: Callable[[Any], None] | None = None
@@ -75,7 +77,7 @@ class Child:
         api = opentelemetry()
         trace = {name: (value or b"").decode() for name, value in context_headers(api)} if api else {}
         self._send("call", id(function), args, trace, log_fields())
-        self._is_idle, self._reported = False, reported
+        self._is_idle, self._reported, self._context = False, reported, contextvars.copy_context()
         self._answer = asyncio.get_running_loop().create_future()
         return await self._outcome()
 
@@ -160,7 +162,9 @@ class Child:
 
     async def _read(self, calls: asyncio.StreamReader) -> None:
         while (message := await receive(calls)) is not None:
-            if message[0] != "progress":
+            if message[0] == "log":  # a handler may block, and may look for the span of the call
+                await asyncio.to_thread(self._context.run, write, self._template.log_handlers[message[1]], *message[2:])
+            elif message[0] != "progress":
                 self._answer.set_result(message)
             elif self._reported is not None:
                 self._reported(message[1])

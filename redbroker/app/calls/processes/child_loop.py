@@ -15,7 +15,8 @@ from typing import Any
 from redbroker.app.calls.log_fields import LogFields
 from redbroker.app.calls.processes.failures import describe
 from redbroker.app.calls.processes.inherited import flush_output
-from redbroker.app.calls.processes.messages import encode, read
+from redbroker.app.calls.processes.logs import pass_on
+from redbroker.app.calls.processes.messages import read, send
 from redbroker.app.calls.processes.progress import Progress
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.python_internals import run_exit_functions
@@ -30,16 +31,19 @@ GROWTH_BYTES = 256 << 20
 """A child is replaced if it has twice the memory that it had after its first call, and at least so much more."""
 
 
-def serve(functions: Mapping[int, Callable[..., Any]], around: Around, calls: socket.socket) -> None:
+def serve(
+    functions: Mapping[int, Callable[..., Any]], around: Around, logs: dict[int, logging.Handler], calls: socket.socket
+) -> None:
     """Run the calls of the app within `around`. Each function gets one that reports progress, and its arguments."""
+    pass_on(logs, calls)
     try:
         with contextlib.ExitStack() as stack:
             try:
                 stack.enter_context(around())
             except BaseException as error:
-                calls.sendall(encode("raised", describe(as_exception(error)), True))
+                send(calls, "raised", describe(as_exception(error)), True)
                 return
-            calls.sendall(encode("returned", None, False))
+            send(calls, "returned", None, False)
             _run_calls(functions, calls)
     except Exception:
         log.exception("The end of child process %d has failed.", os.getpid())
@@ -63,7 +67,7 @@ def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket
         bytes_max = bytes_max or used + max(used, GROWTH_BYTES)
         if used > bytes_max:
             log.info("Child process %d has grown to %d MiB, so a new one replaces it.", pid, used >> 20)
-        calls.sendall(encode(*outcome, used > bytes_max))
+        send(calls, *outcome, used > bytes_max)
         del message, outcome
 
 

@@ -2,6 +2,7 @@
 
     app ──► child    ("call", id of the function, arguments, trace context, log fields)    ("end",)
     child ──► app    ("progress", value)    ("returned", value, is_last)    ("raised", failure, is_last)
+                     ("log", id of the handler, fields of the record, failure)
 
 A child first reports its start, as if a call had returned or raised. `is_last`: the app must end the child now. Only
 processes of one app exchange these messages. They are never stored.
@@ -11,16 +12,25 @@ from __future__ import annotations
 
 import asyncio
 import pickle
+import socket
+import threading
 from typing import Any, BinaryIO
 
 Message = tuple[Any, ...]
 LENGTH_BYTES = 8
+SENDING = threading.RLock()
 
 
 def encode(*message: Any) -> bytes:
     """A message as it is sent."""
     pickled = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
     return len(pickled).to_bytes(LENGTH_BYTES) + pickled
+
+
+def send(calls: socket.socket, *message: Any) -> None:
+    """Send a message of a child. Any thread can call this."""
+    with SENDING:
+        calls.sendall(encode(*message))
 
 
 def read(stream: BinaryIO) -> Message | None:

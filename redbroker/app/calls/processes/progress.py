@@ -10,7 +10,7 @@ import threading
 import time
 from typing import Any
 
-from redbroker.app.calls.processes.messages import encode
+from redbroker.app.calls.processes.messages import send
 
 PAUSE_S = 0.05
 
@@ -61,5 +61,5 @@ class Progress:
     def _send(self) -> None:
         if self._unsent:
             with contextlib.suppress(OSError):  # the app has died
-                self._calls.sendall(encode("progress", self._unsent.pop()))
+                send(self._calls, "progress", self._unsent.pop())
             self._next_s = time.monotonic() + PAUSE_S

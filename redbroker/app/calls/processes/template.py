@@ -13,6 +13,7 @@ from typing import Any
 
 from redbroker.app.calls.processes.child_loop import Around, serve
 from redbroker.app.calls.processes.forking import ending_of, fork
+from redbroker.app.calls.processes.logs import handlers_of_app
 from redbroker.app.calls.processes.template_loop import TemplateLoop
 from redbroker.base.background import shielded, stop
 
@@ -43,7 +44,8 @@ class Template:
                 " example in WSL or a container, or remove own_process=True to use threads."
             )
         self._functions = {id(each): each for each in functions}  # a fork keeps the ids
-        in_child, app = functools.partial(serve, self._functions, around), os.getpid()
+        self.log_handlers = handlers_of_app()
+        in_child, app = functools.partial(serve, self._functions, around, self.log_handlers), os.getpid()
         self._control, control = socket.socketpair()
         with control, contextlib.ExitStack() as on_error:
             on_error.enter_context(self._control)

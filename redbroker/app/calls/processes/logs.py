@@ -1,0 +1,63 @@
+"""Passes the log records of a child to handlers in the app. Their threads, sockets and buffers exist only there."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+import socket
+import sys
+from typing import Any
+
+from redbroker.app.calls.processes.failures import PLAIN, Failure, describe, rebuild
+from redbroker.app.calls.processes.messages import send
+
+
+def handlers_of_app() -> dict[int, logging.Handler]:
+    """The handlers by id, except those that only write to a file or a terminal: a child does that itself."""
+    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+    return {
+        id(each): each for logger in loggers for each in getattr(logger, "handlers", ())
+        if type(each) is not logging.FileHandler and getattr(each, "stream", 0) not in (sys.stdout, sys.stderr)
+    }  # fmt: skip
+
+
+def pass_on(handlers: dict[int, logging.Handler], calls: socket.socket) -> None:
+    """In the child: let the handlers send each record that their filters accept."""
+    pid = os.getpid()
+
+    def emit(handler: logging.Handler, record: logging.LogRecord) -> None:
+        try:
+            if os.getpid() != pid:  # the function has forked
+                return type(handler).emit(handler, record)
+            text = record.msg if isinstance(record.msg, dict) and not record.args else record.getMessage()
+            error = record.exc_info[1] if record.exc_info else None
+            fields = _plain(vars(record) | {"msg": text, "args": None, "exc_info": None})
+            send(calls, "log", id(handler), fields, None if error is None else describe(error))
+        except Exception:
+            handler.handleError(record)
+
+    for each in handlers.values():
+        vars(each).update(emit=functools.partial(emit, each), flush=lambda: None, close=lambda: None)
+
+
+def write(handler: logging.Handler, fields: dict[str, Any], failure: Failure | None) -> None:
+    """In the app: give a handler the record of a child."""
+    record = logging.makeLogRecord(fields)
+    try:
+        if failure is not None:
+            record.exc_info = type(error := rebuild(failure)), error, error.__traceback__
+        with handler.lock or contextlib.nullcontext():
+            handler.emit(record)
+    except Exception:
+        handler.handleError(record)
+
+
+def _plain(value: Any, depth: int = 8) -> Any:
+    """The same with texts instead of what JSON does not have."""
+    if depth and isinstance(value, dict):
+        return {_plain(name, 0): _plain(each, depth - 1) for name, each in value.items()}
+    if depth and isinstance(value, list | tuple):
+        return [_plain(each, depth - 1) for each in value]
+    return value if type(value) in PLAIN else str(value)

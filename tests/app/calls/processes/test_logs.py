@@ -1,0 +1,60 @@
+"""Each log handler gets the records of a child once, as those of a thread."""
+
+from __future__ import annotations
+
+import logging
+import logging.handlers
+import queue
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.children import children
+
+log = logging.getLogger("shop")
+
+
+def work(report: Any) -> None:
+    log.warning("order %d", 7, extra={"user": {"ids": [1]}, "lock": threading.Lock()})
+    log.warning("filtered")
+    try:
+        raise KeyError("tea")
+    except KeyError:
+        log.exception({"event": "failed"})
+
+
+def chatter(report: Any) -> None:
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(lambda number: (log.warning("%d %s", number, "x" * 300_000), report(number)), range(12)))
+
+
+async def test_handlers_with_a_thread_a_buffer_or_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    lines, kept = queue.SimpleQueue[logging.LogRecord](), logging.handlers.BufferingHandler(100)
+    direct, target = logging.FileHandler(tmp_path / "direct"), logging.FileHandler(tmp_path / "buffered")
+    buffered = logging.handlers.MemoryHandler(100, logging.CRITICAL, target)
+    kept.addFilter(lambda record: record.msg != "filtered")
+    monkeypatch.setattr(log, "handlers", [logging.handlers.QueueHandler(lines), kept, direct, buffered])
+    log.warning("before the fork")
+    async with children(work) as c:
+        await c.run(work)
+    for each in buffered, direct, target:
+        each.close()
+    texts = [(tmp_path / name).read_text() for name in ("direct", "buffered")]
+    texts.append("".join(f"{lines.get().msg}\n" for _ in range(lines.qsize())))
+    for text in texts:
+        assert text.startswith("before the fork\norder 7\nfiltered\n{'event': 'failed'}\nTraceback")
+        assert text.endswith("KeyError: 'tea'\n")
+        assert text.count("before the fork") == text.count("order 7") == 1
+    _, order, failure = map(vars, kept.buffer)
+    assert (order["user"], failure["msg"], failure["exc_info"][0]) == ({"ids": [1]}, {"event": "failed"}, KeyError)
+
+
+async def test_long_records_of_several_threads_stay_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log, "handlers", [kept := logging.handlers.BufferingHandler(100)])
+    monkeypatch.setattr(log, "propagate", False)
+    async with children(chatter) as c:
+        await c.run(chatter)
+    assert sorted(int(each.msg.split()[0]) for each in kept.buffer) == list(range(12))
