@@ -17,13 +17,15 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
+from redbroker.base.log_lines import escape_own_logs
 from redbroker.client.clock import Clock
 from redbroker.client.config import ClientConfig, configure, warn_once
 from redbroker.client.tracing import opentelemetry
 from redbroker.engine import Engine
 from redbroker.engine.audit.changes import this_user
 from redbroker.engine.startup import preload
-from redbroker.settings.config import Settings
+from redbroker.engine.storage_url import storage_name
+from redbroker.settings.config import NotGiven, Settings
 
 if TYPE_CHECKING:
     from redbroker.client.keywords import ConnectionSettings
@@ -56,6 +58,7 @@ class Connection:
     """Whether it logs what can be lost with the settings of the Redis servers."""
 
     def __init__(self, storage: str | Settings | None = None, **settings: Unpack[ConnectionSettings]) -> None:
+        escape_own_logs()
         if isinstance(storage, Settings):
             self.settings = storage
         else:
@@ -75,6 +78,12 @@ class Connection:
         if self._engine is not None:
             raise RuntimeError("This connection is open already.")
         opentelemetry()  # a slow import
+        if self.api == "sdk" and self.logs_risks and isinstance(self.settings.storage_url, NotGiven):
+            warn_once(
+                f"No storage address is given, so this process uses {storage_name(self.settings.storage_url)}. Other"
+                " machines and containers get none of its records and jobs. Fix: set REDBROKER_STORAGE_URL to"
+                " redis://HOST:PORT, or to embedded: if you want this."
+            )
         context = Engine.open(self.settings)
         self._engine = engine = await context.__aenter__()
         engine.changes.author, engine.changes.api = this_user(), self.api

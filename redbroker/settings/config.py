@@ -136,6 +136,10 @@ def _principals(value: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(f"User:{re.sub('^user:', '', user.strip(), flags=re.IGNORECASE).strip()}" for user in value)
 
 
+class NotGiven(str):
+    """A default that can be told from the same text, if a user has written that."""
+
+
 class Settings(ClusterRules, InnerLimits):
     """The settings of a worker and of the engine. A setting with `repr=False` can contain a secret: it is not shown.
 
@@ -180,7 +184,7 @@ class Settings(ClusterRules, InnerLimits):
 
     # --- storage ---------------------------------------------------------------------------------------------
     storage_url: str = field(
-        "embedded:",
+        NotGiven("embedded:"),
         repr=False,
         then=_url,
         description="Redis server that stores all data: embedded:[DIR] (default folder: ~/.local/share/redbroker),"

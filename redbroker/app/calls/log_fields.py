@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from redbroker.app.retries import earlier_attempts
 from redbroker.base.background import running_loop
+from redbroker.base.logs import printable
 
 if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
@@ -60,7 +61,8 @@ def of_record(record: ConsumerRecord, topic: str, group: str, attempt: int | Non
     if attempt is not None:
         return dict(zip(OUTSIDE, (record.topic, record.partition, record.offset, group, attempt), strict=True))
     origin = earlier_attempts(record, topic)
-    return dict(zip(OUTSIDE, (origin.topic, origin.partition, origin.offset, group, origin.attempts + 1), strict=True))
+    topic = printable(origin.topic)  # it is from a header
+    return dict(zip(OUTSIDE, (topic, origin.partition, origin.offset, group, origin.attempts + 1), strict=True))
 
 
 def log_fields() -> dict[str, Any]:

@@ -166,15 +166,13 @@ class RecordProcessor:
             await self._send_to_dlq(record, error)
         else:
             self._counts.skipped += 1
-            log.warning("%s cannot be decoded and is skipped: %s", self._name(record), error)
+            log.error("%s cannot be decoded and is skipped: %s", self._name(record), error, exc_info=error)
 
     async def _send_to_dlq(self, record: ConsumerRecord, error: Exception) -> None:
         """Store the record in the dead-letter topic, with the error in its headers."""
         assert self._subscription.dlq is not None
         before, group = earlier_attempts(record, self._subscription.topic.name), self._subscription.group
-        await send_to_dlq(
-            self._sender_of(record), self._subscription.dlq, record, error, group, before, self._chain.tracebacks
-        )
+        await send_to_dlq(self._sender_of(record), self._subscription.dlq, record, error, group, before)
         self._counts.dead += 1
 
     def _sender_of(self, record: ConsumerRecord) -> ByteSender:

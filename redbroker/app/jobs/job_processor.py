@@ -232,12 +232,12 @@ class JobProcessor:
             before = origin_of(record._replace(headers=()))
         before = before._replace(attempts=attempts - 1)
         if self._queue.dlq is not None:
-            await send_to_dlq(self._sender, self._queue.dlq, record, error, self._queue.name, before, self._tracebacks)
+            await send_to_dlq(self._sender, self._queue.dlq, record, error, self._queue.name, before)
         else:
             log.error(
                 "%s failed for the last time. To keep such jobs, set dlq=True. The error: %s%s",
                 record_name(before.topic, before.partition, before.offset), cause_of(error), line_of(error),
-                exc_info=self._tracebacks.new(error),
+                exc_info=error,
             )  # fmt: skip
         if wants_result(record):
             await Attempt(self._results, self._queue, record).end(encode_error(error))

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from redbroker.app.retries import Headers, History, headers_after
 from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import logger_name
-from redbroker.base.error_text import LoggedTracebacks, cause_of, line_of
+from redbroker.base.error_text import cause_of, line_of
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import record_name
 from redbroker.client.types import ConsumerRecord, Sent
@@ -42,14 +42,11 @@ async def send_copy(sender: ByteSender, topic: str, record: ConsumerRecord, head
 
 
 async def send_to_dlq(
-    sender: ByteSender, dlq: str, record: ConsumerRecord, error: BaseException, group: str, before: History,
-    tracebacks: LoggedTracebacks,
-) -> None:  # fmt: skip
+    sender: ByteSender, dlq: str, record: ConsumerRecord, error: BaseException, group: str, before: History
+) -> None:
     """Store a record in the dead-letter topic, with the error in its headers. `before`: its earlier attempts."""
     name = record_name(before.topic, before.partition, before.offset)
     letter = await send_copy(sender, dlq, record, headers_after(record, error, group, before=before), name)
     show = f"show {letter.topic} {letter.partition}:{letter.offset}" if letter.offset >= 0 else f"list {letter.topic}"
-    log.warning(
-        "%s is now a dead letter (redbroker dlq %s): %s%s", name, show, cause_of(error), line_of(error),
-        exc_info=tracebacks.new(error),
-    )  # fmt: skip
+    why = cause_of(error) + line_of(error)
+    log.error("%s is now a dead letter (redbroker dlq %s): %s", name, show, why, exc_info=error)

@@ -210,7 +210,7 @@ def decode(
         broken = BrokenBatchError(error, partition, stored.batch, stored.base_offset, end)
         if config.undecodable == "raise":
             return [], position, broken
-        log.warning("A batch cannot be decoded and is skipped: %s", broken)
+        log.error("A batch cannot be decoded and is skipped: %s", broken, exc_info=broken)
         skipped[partition.topic] += end - max(stored.base_offset, position)
         return [], end, None
     if records and records[0].offset < position:
@@ -239,7 +239,7 @@ def _deserialize(
             error.__cause__ = cause
             if config.undecodable == "raise":
                 return deserialized, each.offset, error
-            log.warning("A record cannot be decoded and is skipped: %s", error)
+            log.error("A record cannot be decoded and is skipped: %s", error, exc_info=error)
             skipped[partition.topic] += 1
             continue
         deserialized.append(each._replace(key=key, value=value))

@@ -318,7 +318,7 @@ class Fetcher:
         await self._lose_position(state, reason)
 
     async def _lose_position(self, state: PartitionState, reason: str) -> None:
-        log.warning(
+        log.error(
             "%s: %s. auto_offset_reset (%s) decides where reading continues.", state.partition, reason,
             self._config.auto_offset_reset,
         )  # fmt: skip
@@ -349,7 +349,7 @@ class Fetcher:
         if self._config.auto_offset_reset == "none":
             self._raise_at_poll(state, LogTruncatedError(state.partition, state.position, end.end_offset))
         elif end.end_offset >= 0:
-            log.warning(
+            log.error(
                 "%s: a failover truncated the log to offset %d, but records before offset %d were read. Reading"
                 " continues at offset %d.", state.partition, end.end_offset, state.position, end.end_offset,
             )  # fmt: skip

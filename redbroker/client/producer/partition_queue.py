@@ -274,7 +274,7 @@ class PartitionQueue:
             result = reply.result()
         if batch.result.done:  # it has timed out, or acks=0
             if isinstance(result, KafkaError) and self._config.acks == 0:
-                log.warning("Records for %s:%d were lost: %s", self.topic.name, self.partition, result)
+                log.error("Records for %s:%d were lost: %s", self.topic.name, self.partition, result, exc_info=result)
         elif isinstance(result, Appended):
             self._accepted = True
             self._backoff.failures, self._last_error = 0, None
@@ -385,7 +385,7 @@ class PartitionQueue:
         name, count = self.topic.name, len(batch)
         self._state.failed[name] += count
         self._follows_failed |= batch.sequence >= 0
-        log.error("%d records for %s:%d were not delivered: %s", count, name, self.partition, error)
+        log.error("%d records for %s:%d were not delivered: %s", count, name, self.partition, error, exc_info=error)
         self._drop(batch, error)
 
     def _drop(self, batch: Batch, error: KafkaError) -> None:

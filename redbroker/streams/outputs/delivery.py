@@ -148,7 +148,7 @@ class Delivery:
             raise TopicMissing(partition.topic)
         if partition.partition < topic.partitions:
             return topic
-        log.warning(
+        log.error(
             "%s does not exist any more, so records that a stream task has sent to it are dropped: the topic was"
             " created again with fewer partitions.", partition,
         )  # fmt: skip
@@ -170,7 +170,7 @@ class Delivery:
                 return batches[place:]
             ahead = distance(newest[1] + 1, first)
             if ahead > 0:
-                log.warning(
+                log.error(
                     "%s has lost up to %d records of a stream task in a failover. Fix: see durability in the"
                     " documentation, min.insync.replicas is too low.", partition, ahead,
                 )  # fmt: skip
