@@ -235,7 +235,9 @@ class RedBroker(StreamSources):
     # --- running -------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> RedBroker:
-        await self._host.start(self._host.new_instance())
+        instance = self._host.new_instance()
+        instance.restarts = True
+        await self._host.start(instance)
         return self
 
     async def __aexit__(

@@ -53,7 +53,7 @@ class Chain:
     ) -> None:  # fmt: skip
         self._topic, self._group, self._clock, self._is_cancelled = topic, group, clock, is_cancelled
         self._failures, self._hooks = failures, hooks
-        self._threads = Threads()  # of all functions: each thread may have a connection to a database
+        self.threads = Threads()  # of all functions: each thread may have a connection to a database
         self._traces = opentelemetry() is not None
         self.counts, self.tracebacks = Counts(), LoggedTracebacks()
 
@@ -78,7 +78,7 @@ class Chain:
         """The rest of the chain for one function, whose context is a `kind`."""
         return Handler(
             function, timeout_s, self._clock, self._is_cancelled, kind, signature=signature, hooks=self._hooks,
-            threads=None if in_child else self._threads, in_child=in_child,
+            threads=None if in_child else self.threads, in_child=in_child,
         )  # fmt: skip
 
     def failed(self, record: ConsumerRecord, error: Exception) -> None:
@@ -88,4 +88,4 @@ class Chain:
 
     def close(self) -> None:
         """End the threads of functions that are not async."""
-        self._threads.close()
+        self.threads.close()

@@ -5,9 +5,13 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.supervisor import Supervisor
+from redbroker.base.background import shielded
+
+if TYPE_CHECKING:
+    from redbroker.app.calls.threads import Threads
 
 
 class Runner(ABC):
@@ -18,9 +22,27 @@ class Runner(ABC):
 
     def __init__(self, member: AbstractAsyncContextManager[Any] | None = None) -> None:
         self._member, self._supervisor = nullcontext() if member is None else member, Supervisor()
+        self.is_stopping = False
+        self.threads: Threads | None = None
 
     async def run(self) -> None:
-        """Work until cancelled, or until a task fails; then drain, and leave the group. Raises what stopped it."""
+        """Work until cancelled, or until a task fails; then drain, and leave the group. Raises what stopped it.
+
+        If it stops already, because something has failed, `cancel` does not interrupt that: otherwise finished work
+        would be repeated, and the group would keep the member until its session expires.
+        """
+        running = asyncio.create_task(self._run())
+        try:
+            await shielded(running)
+        except asyncio.CancelledError:
+            if not self.is_stopping:
+                running.cancel()
+            await asyncio.wait({running})
+            if not running.cancelled():
+                running.result()
+            raise
+
+    async def _run(self) -> None:
         async with self._member:
             for task in self._start_tasks():
                 task.add_done_callback(lambda _: self._supervisor.ended.set())
@@ -28,6 +50,7 @@ class Runner(ABC):
                 await self._supervisor.ended.wait()
                 self._supervisor.check()
             finally:
+                self.is_stopping = True
                 await self._drain()
 
     @abstractmethod
@@ -41,7 +64,7 @@ class Runner(ABC):
     @property
     @abstractmethod
     def failure_message(self) -> str:
-        """The log line if `run` raises. The error follows it."""
+        """The log line if `run` raises. For how long follows it, and the error."""
 
     @abstractmethod
     def health(self) -> dict[str, Any]:

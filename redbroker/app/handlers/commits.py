@@ -109,6 +109,13 @@ class SubscriptionCommits:
         if self._counting:
             await self._commit_deliveries(partition)
 
+    def starts(self, unread: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
+        """The offsets to commit if no record is done. `unread`: for partitions without `start`, -1 if unknown."""
+        for partition, offset in unread.items():
+            if offset >= 0:
+                self.partitions.setdefault(partition, OwnedPartition(offset, {}, 0))
+        return {partition: owned.offset for partition, owned in self.partitions.items()}
+
     def delivered_to(self, partition: TopicPartition) -> int:
         """The last offset that an earlier member has started and not finished; -1 if there is none."""
         owned = self.partitions.get(partition)

@@ -104,7 +104,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
                 sequential_to=self.commits.delivered_to, on_room=self._resume,
             )  # fmt: skip
         self._poll_records = max(self.consumer.config.max_poll_records, batch)
-        self.counts = self._chain.counts
+        self.counts, self.threads = self._chain.counts, self._chain.threads
+        self._polled: list[ConsumerRecord] = []
         self._finished = FinishedRetries(connection.engine, self.consumer, subscription)
         self._task: asyncio.Task[Any] | None = None  # of `run`
         self._waits = SchemaWaits()
@@ -113,8 +114,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
     @property
     def failure_message(self) -> str:
         return (
-            f"Group {self.subscription.group!r}: the subscription to {self.subscription.topic.name} failed and handles"
-            " no more records until the app restarts. To continue after failures of a handler, set dlq. The error"
+            f"Group {self.subscription.group!r}: the subscription to {self.subscription.topic.name} failed (to continue"
+            " after failures of a handler, set dlq), and handles no more records"
         )
 
     def health(self) -> dict[str, Any]:
@@ -177,6 +178,10 @@ class SubscriptionRunner(Runner, RebalanceListener):
         await self._supervisor.stop()
         offsets = await self.executor.close(self.subscription.drain_s) | self.processor.stopped_at
         self._chain.close()
+        if self._supervisor.failure is not None and self.consumer.config.auto_offset_reset != "earliest":
+            unread = {each: self.consumer.polled_to(each) for each in self.consumer.assignment()}
+            unread |= {TopicPartition(each.topic, each.partition): each.offset for each in reversed(self._polled)}
+            offsets = self.commits.starts(unread) | offsets  # without a commit, the next member would skip records
         with contextlib.suppress(KafkaError, TimeoutError):
             await self.commits.commit(offsets, LAST_COMMIT_MS, closing=self.consumer.assignment())
             async with timeout(LAST_COMMIT_MS / 1000):
@@ -187,7 +192,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
     async def _read(self) -> None:
         while True:
             try:
-                records = await self._poll()
+                records = self._polled = await self._poll()
             except BrokenBatchError as broken:
                 self._discard.clear()
                 await self._submit_broken(broken)

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import logging
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.supervisor import Supervisor
@@ -18,12 +18,14 @@ from redbroker.app.calls.threads import keep_context
 from redbroker.app.declarations.typed_topic import DRAIN_S
 from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
 from redbroker.app.handlers.runner import SubscriptionRunner
+from redbroker.app.hosting.restarts import Restarts
 from redbroker.app.jobs.own_process import OwnProcesses
 from redbroker.app.jobs.runner import QueueRunner
 from redbroker.app.streams.runner import StreamRunner
 from redbroker.app.streams.topics import create_joined, prepare
 from redbroker.app.topics.creation import AppTopics
 from redbroker.base.earlier_names import logger_name
+from redbroker.base.error_text import cause_of
 from redbroker.base.errors import KafkaError
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
@@ -63,9 +65,9 @@ class Instance:
         self._processes = OwnProcesses(declared.hooks)
         self._stack: contextlib.AsyncExitStack | None = None
         self.supervisor = Supervisor()
-        self.handlers: list[SubscriptionRunner] = []
-        self.jobs: list[QueueRunner] = []
-        self.streams: StreamRunner | None = None
+        self._kept: list[Restarts] = []
+        self.restarts = False
+        """Whether runners start again after a failure. Otherwise the caller waits for the supervisor."""
 
     @property
     def is_running(self) -> bool:
@@ -79,13 +81,28 @@ class Instance:
 
     @property
     def failure(self) -> BaseException | None:
-        """What has stopped a runner first."""
-        return self.supervisor.failure
+        """What has stopped a runner, unless that works again."""
+        return self.supervisor.failure or next((each.failure for each in self._kept if each.failure), None)
 
     @property
     def runners(self) -> list[Runner]:
         """All that run now."""
-        return [*self.handlers, *self.jobs, *([self.streams] if self.streams else [])]
+        return [each.runner for each in self._kept]
+
+    @property
+    def handlers(self) -> list[SubscriptionRunner]:
+        """Those of subscriptions."""
+        return [each for each in self.runners if isinstance(each, SubscriptionRunner)]
+
+    @property
+    def jobs(self) -> list[QueueRunner]:
+        """Those of queues."""
+        return [each for each in self.runners if isinstance(each, QueueRunner)]
+
+    @property
+    def streams(self) -> StreamRunner | None:
+        """That of the streams."""
+        return next((each for each in self.runners if isinstance(each, StreamRunner)), None)
 
     def forked(self) -> contextlib.AbstractAsyncContextManager[None]:
         """The template of child processes exists within this block. `start` enters it, too."""
@@ -178,20 +195,24 @@ class Instance:
         if any(each.exactly_once for each in declared.subscriptions):
             keep_context(asyncio.get_running_loop())
         shared = settings, exclusive, declared.hooks.handler
-        self.handlers = [SubscriptionRunner(each, self, sender, *shared) for each in declared.subscriptions]
-        self.jobs = [QueueRunner(*each, self, sender, declared.hooks.job, self._processes) for each in self._workers]
+        makers: list[Callable[[], Runner]] = [
+            *(partial(SubscriptionRunner, each, self, sender, *shared) for each in declared.subscriptions),
+            *(partial(QueueRunner, *each, self, sender, declared.hooks.job, self._processes) for each in self._workers),
+        ]
         if declared.topology.nodes:
-            self.streams = StreamRunner(
+            makers.append(lambda: StreamRunner(
                 declared.topology, declared.application_id, self.connection, sender.clock, declared.config, settings,
                 self._create_topics,
-            )  # fmt: skip
-        work = [(each.run(), each.failure_message) for each in self.runners]
+            ))  # fmt: skip
+        self._kept = [Restarts(each) for each in makers]
+        work = [((each if self.restarts else each.runner).run(), each.runner.failure_message) for each in self._kept]
         scheduled = [each for each in declared.queues.values() if each.schedules]
         work += [(each.keep_schedules(), each.options.failure_message) for each in scheduled]
+        work = [(each, f"{message} until the app restarts") for each, message in work]
         if self._processes.template is not None:
             work.append((self._processes.template.watch(), "The app stops"))
         for each, message in work:
-            self.supervisor.start(each).add_done_callback(functools.partial(log_failure, message))
+            self.supervisor.start(each).add_done_callback(partial(log_failure, message))
 
     def _log_work(self) -> None:
         """Log what this process works on, and where."""
@@ -203,7 +224,7 @@ class Instance:
 
     async def _stop_runners(self) -> None:
         await self.supervisor.stop()
-        self.handlers, self.jobs, self.streams = [], [], None
+        self.supervisor.failure, self._kept = self.failure, []
 
     async def _finish_sending(self) -> None:
         """Let calls of other threads and records that are not stored finish within the longest `drain_s`."""
@@ -216,4 +237,4 @@ class Instance:
 def log_failure(message: str, task: asyncio.Task[None]) -> None:
     """Log the error of a task that has ended, if it has one."""
     if not task.cancelled() and (error := task.exception()) is not None:
-        log.error("%s: %s", message, error, exc_info=error)
+        log.error("%s: %s", message, cause_of(error), exc_info=error)

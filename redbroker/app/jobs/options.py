@@ -53,7 +53,7 @@ class QueueOptions:
     @property
     def failure_message(self) -> str:
         """See `Runner`."""
-        return f"Queue {self.name!r}: the worker failed and handles no more jobs until the app restarts"
+        return f"Queue {self.name!r}: the worker failed and handles no more jobs"
 
     @property
     def topics(self) -> list[str]:

@@ -77,6 +77,7 @@ class QueueRunner(Runner):
         if wrong := worker.check_annotation(queue.value_type):
             log.error("Queue %r: %s", queue.name, wrong)
         self._chain = Chain(queue.name, queue.name, clock, self._is_cancelled, instance.failures, hooks)
+        self.threads = self._chain.threads
         self.membership = ShareMembership(engine, queue.name, queue.topics, config.client_id, self._repartitioned)
         self._waiting: deque[LockedJob] = deque()
         self._running: set[LockedJob] = set()
@@ -110,7 +111,7 @@ class QueueRunner(Runner):
         self._ended = 0  # jobs whose task has ended
         self._ahead = 0  # how many jobs may wait
         self._read_at = worker.concurrency - 1  # read again with so many locked jobs
-        self._room, self._locked, self._stopping = asyncio.Event(), asyncio.Event(), False
+        self._room, self._locked = asyncio.Event(), asyncio.Event()
         self._wakeup, self._locking, self._is_paused = Wakeup(), asyncio.Lock(), False
         self._returning: asyncio.TimerHandle | None = None
         self._warned = False
@@ -195,7 +196,7 @@ class QueueRunner(Runner):
     async def _read(self) -> None:
         """Lock jobs whenever there is room for some."""
         counted, counted_s = 0, self._now_s()
-        while not self._stopping:
+        while not self.is_stopping:
             now_s = self._now_s()
             if now_s > counted_s:
                 self._ahead = min(AHEAD_MAX, int((self._ended - counted) / (now_s - counted_s) * SOON_S))
@@ -211,7 +212,7 @@ class QueueRunner(Runner):
                 counted_s = self._now_s()
             elif self._is_paused:
                 await self._wakeup.wait(asyncio.Event().wait())
-            elif not self._stopping:
+            elif not self.is_stopping:
                 await self._wakeup.wait(self._reader.wait(self.membership.partitions, READ_WAIT_S))
 
     async def _wait_for_room(self) -> None:
@@ -396,7 +397,6 @@ class QueueRunner(Runner):
         """Lock no more jobs, and finish those that run. Their locks are renewed until the end."""
         for task in self._background:
             task.cancel()
-        self._stopping = True
         self._room.set()
         self._wakeup.wake()
         await asyncio.wait({self._reading, *self._background}, timeout=LAST_CALLS_S)  # it may just lock jobs

@@ -22,7 +22,7 @@ from redbroker.app.calls.runner import Runner
 from redbroker.app.streams.failures import StreamFailures
 from redbroker.app.streams.spans import StreamSpans
 from redbroker.app.streams.topics import has_earlier_version
-from redbroker.base.background import Tasks, shielded, stop
+from redbroker.base.background import Tasks, stop
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
@@ -71,7 +71,7 @@ class StreamRunner(Runner, RebalanceListener):
     tasks   the tasks that are open, by the name of their subtopology and their partition
     """
 
-    failure_message = "The streams failed and process no more records until the app restarts"
+    failure_message = "The streams failed and process no more records"
 
     def __init__(
         self, topology: Topology, application_id: str, connection: Connection, clock: Clock, config: StreamsConfig,
@@ -104,25 +104,7 @@ class StreamRunner(Runner, RebalanceListener):
         self._blocked = asyncio.Event()  # a task has records, and waits for others
         self._running: dict[TaskName, asyncio.Task[None]] = {}
         self._loading: dict[TopicPartition, asyncio.Task[None]] = {}  # partitions that wait for a schema
-        self._stopping = False
         self._problem: str | None = None  # why tasks cannot commit, and the way out
-
-    async def run(self) -> None:
-        """Process records until cancelled; then commit, and leave the group. Raises what stopped it.
-
-        If it stops already, because something has failed, `cancel` does not interrupt that: otherwise the group would
-        keep the member until its session expires.
-        """
-        running = asyncio.create_task(super().run())
-        try:
-            await shielded(running)
-        except asyncio.CancelledError:
-            if not self._stopping:
-                running.cancel()
-            await asyncio.wait({running})
-            if not running.cancelled():
-                running.result()
-            raise
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
         self.consumer.subscribe(self._subtopologies, listener=self)
@@ -133,7 +115,6 @@ class StreamRunner(Runner, RebalanceListener):
         return [self._supervisor.start(each) for each in steps]
 
     async def _drain(self) -> None:
-        self._stopping = True
         await self._supervisor.stop()
         await self.on_revoked(self.consumer.assignment())
 
@@ -391,7 +372,7 @@ class StreamRunner(Runner, RebalanceListener):
 
     async def on_assigned(self, partitions: Iterable[TopicPartition]) -> None:
         """Start the tasks that have all their partitions now. Stop if a topic has more than the state allows."""
-        if self._stopping:  # then nothing would stop them
+        if self.is_stopping:  # then nothing would stop them
             return
         assigned = self.consumer.assignment()
         for subtopology, partition in self._tasks_of(partitions):
