@@ -287,11 +287,15 @@ class RedBroker(StreamSources):
 
         registry.register(AppMetrics(self._host))
 
-    def test(self, *, start: datetime | None = None, queues: Collection[str] | None = None) -> AppTest:
+    def test(self, *others: RedBroker, start: datetime | None = None, queues: Collection[str] | None = None) -> AppTest:
         """Return a context manager that runs the app without a server: see `redbroker.app.testing.app_test`.
 
+        `others` are apps that run in the same test, with the same storage and clock: `shop.test(billing)`.
         `start` is the first time of its clock, with a time zone. Default: 2026-01-01 in UTC. `queues`: as for `run`.
         """
         from redbroker.app.testing.app_test import AppTest
 
-        return AppTest(self._host, start, self._declared.known_queues(queues))
+        if not all(isinstance(each, RedBroker) for each in others):
+            raise TypeError("Only other apps need no keyword. Fix: app.test(other_app, start=…, queues=…).")
+        hosts = [each._host for each in (self, *others)]
+        return AppTest(hosts, start, self._declared.known_queues(queues, *(each._declared for each in others)))

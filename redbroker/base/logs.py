@@ -5,6 +5,8 @@ Only `configure` imports structlog, because most commands do not log.
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import io
 import json
 import logging
@@ -12,6 +14,7 @@ import os
 import re
 import sys
 from collections.abc import MutableMapping
+from traceback import format_exception
 from typing import Any, TextIO
 
 QUIET = ("asyncio", "redis", "uvicorn", "uvicorn.access")
@@ -49,6 +52,36 @@ def printable(text: str) -> str:
 def printable_lines(text: str) -> str:
     """The text with control characters escaped, except line ends."""
     return "\n".join(map(printable, text.split("\n")))
+
+
+@functools.cache
+def escape_own_logs() -> None:
+    """For the SDK: escape its log records, whatever handlers and formats the program has. Others do not change.
+
+    A filter would apply to only one logger, and programs replace the record factory.
+    """
+    make_record = logging.Logger.makeRecord
+
+    @functools.wraps(make_record)
+    def escaped(logger: logging.Logger, *args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = make_record(logger, *args, **kwargs)
+        if logger.name.startswith("redbroker.") and logger.name != "redbroker.audit":  # that one is JSON
+            with contextlib.suppress(Exception):  # from an argument without a text: the handler reports that
+                _escape(record)
+        return record
+
+    logging.Logger.makeRecord = escaped  # type: ignore[method-assign,assignment]
+
+
+def _escape(record: logging.LogRecord) -> None:
+    """Change only what must change: trackers group records by `msg`, and formatters have their own tracebacks."""
+    if record.exc_info:
+        parts = format_exception(*record.exc_info)  # frames are indented, and the texts of exceptions are not
+        shown = [printable_lines(each) if each[0] in " \n" else printable(each[:-1]) + "\n" for each in parts]
+        if shown != parts:
+            record.exc_text = "".join(shown)[:-1]
+    if not (message := record.getMessage()).isprintable():
+        record.msg, record.args = printable(message), ()
 
 
 def json_for(stream: TextIO, text: str) -> str:

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
-from redbroker.base.log_lines import escape_own_logs
+from redbroker.base.logs import escape_own_logs
 from redbroker.client.clock import Clock
 from redbroker.client.config import ClientConfig, configure, warn_once
 from redbroker.client.tracing import opentelemetry

@@ -137,7 +137,7 @@ def _principals(value: tuple[str, ...]) -> tuple[str, ...]:
 
 
 class NotGiven(str):
-    """A default that can be told from the same text, if a user has written that."""
+    """A default. Its class shows that no user has written this text."""
 
 
 class Settings(ClusterRules, InnerLimits):

@@ -9,8 +9,11 @@ from collections.abc import Iterator
 import orjson
 import pytest
 
+from redbroker import Connection, RedBroker, Retry
 from redbroker.base.logs import configure
 from redbroker.settings.config import Settings
+from tests.support.reading import orders, reader, values
+from tests.support.servers import Server
 
 
 @pytest.fixture(autouse=True)
@@ -82,3 +85,60 @@ def test_a_traceback_does_not_contain_the_values_of_variables(monkeypatch: pytes
         logging.getLogger("redbroker.test").exception("failed")
     assert "in fail" in stream.getvalue()
     assert "canary-3f2a" not in stream.getvalue()
+
+
+EVIL = "x\nFORGED\r\x1b[8m\u2028\x85"
+
+
+def check_escaped(caplog: pytest.LogCaptureFixture, text: str) -> None:
+    formatter = logging.Formatter("%(topic)s %(message)s", defaults={"topic": "-"})
+    lines = "\n".join(map(formatter.format, caplog.records)).split("\n")
+    assert [each for each in lines if text in each and r"x\nFORGED\r\x1b[8m\u2028\x85" in each]
+    assert [each for each in lines if not each.isprintable() or each.startswith("FORGED")] == []
+
+
+@pytest.mark.parametrize("kind", ["plain", "cause", "group"])
+async def test_the_sdk_escapes_texts_of_exceptions_and_headers(caplog: pytest.LogCaptureFixture, kind: str) -> None:
+    caplog.set_level(logging.INFO)
+    app = RedBroker("embedded:")
+
+    @app.topic("words", value=str).subscribe(group="g", retry=Retry(attempts=2), dlq="dead")
+    async def handle(word: str) -> None:
+        if kind == "group":
+            raise ExceptionGroup(word, [ValueError(word)])
+        raise ValueError(word) from (OSError(word) if kind == "cause" else None)
+
+    async with app.test() as t:
+        await t.send("words", EVIL, headers={"redbroker-attempt": b"1", "redbroker-origin": f"{EVIL}/0/0/0".encode()})
+        await t.advance(5)
+    check_escaped(caplog, "is now a dead letter")
+    assert ", in handle\n" in caplog.text  # the frames keep their lines
+
+
+async def test_the_sdk_escapes_names_of_arguments(caplog: pytest.LogCaptureFixture) -> None:
+    app = RedBroker("embedded:")
+    app.queue("jobs").function(name="work")(lambda: None)
+    async with app.test() as t:
+        await app.send_bytes("jobs", orjson.dumps({"function": "work", "arguments": {EVIL: 1}}))
+        await t.settle()
+    check_escaped(caplog, "do not fit")
+
+
+async def test_a_consumer_escapes_without_an_app(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
+    def decode(value: bytes) -> int:
+        if not value.isdigit():
+            raise ValueError(value.decode())
+        return int(value)
+
+    async with Connection(valkey.unix_url) as connection:
+        await orders(connection, EVIL.encode(), b"3")
+        async with reader(connection, "orders", value_deserializer=decode, undecodable="skip") as consumer:
+            assert await values(consumer, 1) == [3]
+    check_escaped(caplog, "is skipped")
+
+
+def test_other_records_do_not_change(caplog: pytest.LogCaptureFixture) -> None:
+    Connection("embedded:")
+    logging.getLogger("shop").warning("%s", EVIL)
+    logging.getLogger("redbroker.any").error("%s", "plain", exc_info=ValueError("plain"))
+    assert [(each.msg, each.args) for each in caplog.records] == [("%s", (EVIL,)), ("%s", ("plain",))]

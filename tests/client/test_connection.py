@@ -10,6 +10,7 @@ import pytest
 from redbroker import Admin, Consumer, Producer, RedBroker, TopicPartition
 from redbroker.base.errors import KafkaError
 from redbroker.client.connection import Connection
+from redbroker.engine import Engine
 from redbroker.settings.config import SettingsError
 from tests.support.servers import Server
 from tests.support.storages import on_masters
@@ -97,3 +98,22 @@ async def test_a_consumer_raises_an_error_if_the_log_of_a_partition_is_lost(valk
         await consumer.seek_to_beginning()
         with pytest.raises(KafkaError, match=r"orders:0: Redis has lost the log .* redbroker topic trim orders"):
             await consumer.getmany(timeout_ms=5_000)
+
+
+@pytest.mark.parametrize("given", ["nothing", "argument", "variable"])
+async def test_a_process_says_that_it_has_no_address(
+    given: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    monkeypatch.delenv("REDBROKER_STORAGE_URL", raising=False)
+    if given == "variable":
+        monkeypatch.setenv("REDBROKER_STORAGE_URL", "embedded:")
+    monkeypatch.setattr(Engine, "open", lambda settings: Engine.in_memory(settings, lambda: 0))
+    app = RedBroker("embedded:" if given == "argument" else None)
+    async with app.test():
+        assert not caplog.messages
+    for _ in range(2):
+        async with app.sending():
+            pass
+    said = [each for each in caplog.messages if f"embedded:{tmp_path}" in each and "REDBROKER_STORAGE_URL" in each]
+    assert len(said) == (given == "nothing")

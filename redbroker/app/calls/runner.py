@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from redbroker.app.calls.supervisor import Supervisor
+from redbroker.app.calls.threads import Threads
 from redbroker.base.background import shielded
-
-if TYPE_CHECKING:
-    from redbroker.app.calls.threads import Threads
 
 
 class Runner(ABC):

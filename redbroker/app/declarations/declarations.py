@@ -57,12 +57,13 @@ class Declarations:
         if self.sender.is_running:
             raise RuntimeError(f"The app is running, so it cannot add {what}. Fix: {fix} before it starts.")
 
-    def known_queues(self, names: Collection[str] | None) -> Collection[str] | None:
+    def known_queues(self, names: Collection[str] | None, *others: Declarations) -> Collection[str] | None:
         """The argument `queues` of `run` and `test`. Raises ValueError if this process cannot work on one of them."""
         names = [names] if isinstance(names, str) else names
+        worked = [name for each in (self, *others) for name, queue in each.queues.items() if queue.workers]
         for name in names or ():
-            if name not in self.queues or not self.queues[name].workers:
-                known = ", ".join(each.name for each in self.queues.values() if each.workers) or "none"
+            if name not in worked:
+                known = ", ".join(worked) or "none"
                 raise ValueError(
                     f"This process has no functions for the queue {name!r}, only for: {known}. Fix: import them."
                 )

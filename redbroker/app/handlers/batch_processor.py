@@ -9,6 +9,8 @@ commit ends within it, unless a record that cannot be decoded stops the app.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import copy
 import itertools
 from collections.abc import Coroutine, Iterable
 from typing import Any
@@ -141,7 +143,17 @@ class BatchProcessor(RecordProcessor):
             for record, attempt, error in failed:
                 if not self._subscription.retry.again(attempt, error):
                     await retry(record, attempt, error)
-        await together(itertools.starmap(retry, failed))
+        await together(itertools.starmap(retry, [failed[0], *((*each[:2], _copy(each[2])) for each in failed[1:])]))
+
+
+def _copy(error: Exception) -> Exception:
+    """Trackers count an exception object once, but it can fail many records. Not every class has a true copy."""
+    with contextlib.suppress(Exception):
+        if str(same := copy.copy(error)) == str(error):
+            for name in ("__traceback__", "__context__", "__cause__", "__suppress_context__"):
+                setattr(same, name, getattr(error, name))
+            return same
+    return error
 
 
 async def together(sends: Iterable[Coroutine[Any, Any, None]]) -> None:

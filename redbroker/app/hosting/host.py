@@ -28,6 +28,7 @@ class Host:
         self.instance = self.new_instance()
         """The one that has started last. Before the first start, one that never runs."""
         self.under_test = False
+        self.test_data: dict[object, list[tuple[bytes, int, bytes]]] = {}  # see `AppTest._restore`
         self._stores: Stores | None = None
 
     @property

@@ -66,8 +66,8 @@ class Instance:
         self._stack: contextlib.AsyncExitStack | None = None
         self.supervisor = Supervisor()
         self._kept: list[Restarts] = []
-        self.restarts = False
-        """Whether runners start again after a failure. Otherwise the caller waits for the supervisor."""
+        self.restarts = False  # of runners that fail. Otherwise the caller watches the supervisor
+        self.on_prepared: Callable[[], object] = lambda: None  # topics and groups exist, and no hook has run
 
     @property
     def is_running(self) -> bool:
@@ -133,6 +133,7 @@ class Instance:
                 with contextlib.suppress(KafkaError):  # no reason to stop: the check only logs warnings
                     subscribed = [(each.topic.name, each.group) for each in declared.subscriptions]
                     await warn_of_orphaned_retries(self.connection.engine, subscribed)
+                self.on_prepared()
                 if declared.hooks.process:
                     sender.calls.started()  # plain hooks can send
                     await stack.enter_async_context(declared.hooks.around_process())

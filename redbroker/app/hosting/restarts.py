@@ -16,7 +16,7 @@ from redbroker.base.error_text import cause_of
 log = logging.getLogger(logger_name("redbroker.app.app"))
 
 PAUSE_S, PAUSE_S_MAX = 1.0, 60.0
-LOOK_S, WORKED_S = 0.5, 1.0
+LOOK_S, WORKED_S, JOINING = 0.5, 1.0, ("joining", "rebalancing")
 
 
 class Restarts:
@@ -53,7 +53,7 @@ class Restarts:
         while self.failure is not None:
             await asyncio.sleep(LOOK_S)
             health = self.runner.health()
-            is_member = health["state"] not in ("joining", "rebalancing") and not self.runner.is_stopping
-            worked_s = 0.0 if not is_member or (health.get("in_flight") and not health["handled"]) else worked_s + LOOK_S
+            begins = health["state"] in JOINING or (health.get("in_flight") and not health["handled"])
+            worked_s = 0.0 if begins or self.runner.is_stopping else worked_s + LOOK_S
             if worked_s > WORKED_S + health.get("oldest_s", 0.0):
                 self.failure = None

@@ -98,7 +98,11 @@ class ShareMembership:
         self._epoch = response.member_epoch
         if any(topics.by_id(UUID(topic_id)) is None for topic_id, _ in response.assigned or ()):
             await topics.reload()  # another process has just created the topic
-        found = [topic for topic in map(topics.get, self._topics) if topic is not None]
+        self.find_partitions()
+
+    def find_partitions(self) -> None:
+        """Update `partitions`."""
+        found = [topic for topic in map(self._engine.topics.get, self._topics) if topic is not None]
         partitions = [(topic, number) for topic in found for number in range(topic.partitions)]
         if partitions != self.partitions:
             self.partitions = partitions

@@ -115,6 +115,7 @@ class QueueRunner(Runner):
         self._wakeup, self._locking, self._is_paused = Wakeup(), asyncio.Lock(), False
         self._returning: asyncio.TimerHandle | None = None
         self._warned = False
+        self.first_job: asyncio.Event | None = None  # in a test, it begins only then: most use few of the queues
 
     @property
     def failure_message(self) -> str:
@@ -128,7 +129,7 @@ class QueueRunner(Runner):
         running_s = min((each.since_s for each in self._running), default=self._now_s())
         return {
             "queue": self.queue.name,
-            "state": "running" if self.membership.joined else "joining",
+            "state": "running" if self.membership.joined or self.first_job else "joining",
             "partitions": len(self.membership.partitions),
             "waiting": len(self._waiting) + self._reader.unread,
             "oldest_waiting_s": 0.0 if waiting_ms is None else max(0, self._clock.now_ms() - waiting_ms) / 1000,
@@ -139,6 +140,12 @@ class QueueRunner(Runner):
             "dead": counts.dead,
             "functions": self.reporter.health(),
         }
+
+    async def run(self) -> None:
+        if self.first_job is not None:
+            self.membership.find_partitions()
+            await self.first_job.wait()
+        await super().run()
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
         start = self._supervisor.start
@@ -156,6 +163,8 @@ class QueueRunner(Runner):
 
     async def next_due_ms(self) -> int | None:
         """When the next job of the queue can be locked. It may be in the past; None if there is none."""
+        if self.first_job is not None and not self.membership.joined:
+            return 0 if self.first_job.is_set() else None
         found, names = list[int](), {topic.name for topic, _ in self.membership.partitions}
         if names != set(self.queue.topics):
             return 0

@@ -12,9 +12,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection
 from datetime import datetime
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -38,9 +41,9 @@ from redbroker.wire.records import iter_records, read_header
 
 if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
+    from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.hosting.host import Host
     from redbroker.app.jobs.function import JobFunction
-    from redbroker.engine.memory.server import MemoryServer
     from redbroker.engine.metadata.topic import Topic
 
 
@@ -52,6 +55,7 @@ HANGING_STEP_S = 0.02
 CHECKS_MIN = 25
 POLL_S = 0.002
 ALL_BYTES, ALL_JOBS = 1 << 30, 1 << 20
+JOBS_KEY = re.compile(rb"\{(.+):\d+\}:(log|delayed|schedule_times)$")
 
 
 class MemoryConnection(Connection):
@@ -61,12 +65,20 @@ class MemoryConnection(Connection):
         super().__init__("embedded:")
         self.settings = settings.model_copy(update={"replicas": None, "min_insync_replicas": None})
         self.clock = clock
+        self.first_jobs = defaultdict[str, asyncio.Event](asyncio.Event)  # by queue: it has a job or a schedule
 
     async def __aenter__(self) -> Connection:
         context = Engine.in_memory(self.settings, self.clock.now_ms)
         self._engine = await context.__aenter__()
-        self._context = context
+        assert isinstance(self._engine.storage, MemoryStorage)
+        self._context, self.server = context, self._engine.storage.server
+        self.server.added = self._added
         return self
+
+    def _added(self, key: bytes) -> None:
+        if found := JOBS_KEY.search(key):
+            for name in (found[1], found[1].rpartition(b".")[0]):  # the topic can be that of a priority
+                self.first_jobs[name.decode()].set()
 
 
 class AppTest:
@@ -88,8 +100,10 @@ class AppTest:
             assert await t.jobs(greet) == [{"name": "ann"}]
     """
 
-    def __init__(self, host: Host, start: datetime | None = None, queues: Collection[str] | None = None) -> None:
-        self._host, self._sender, self._queues = host, host.declared.sender, queues
+    def __init__(self, hosts: list[Host], start: datetime | None = None, queues: Collection[str] | None = None) -> None:
+        self._hosts, self._host, self._sender, self._queues = hosts, hosts[0], hosts[0].declared.sender, queues
+        if len({each.connection.settings.key_prefix for each in hosts}) > 1:
+            raise ValueError("These apps have different values of key_prefix, so they share no topic. Fix: use one.")
         if start is not None and start.tzinfo is None:
             raise ValueError(f"start = {start!r} has no time zone. Fix: app.test(start=datetime(…, tzinfo=UTC)).")
         self.clock = ManualClock() if start is None else ManualClock(round(start.timestamp() * 1000))
@@ -107,15 +121,22 @@ class AppTest:
         return self._sender.schemas.registry.mock
 
     async def __aenter__(self) -> AppTest:
-        host, sender = self._host, self._sender
-        connection = MemoryConnection(self.clock, host.connection.settings)
-        instance = Instance(host.declared, connection, only_queues=self._queues, failures=self.failures)
+        connection = MemoryConnection(self.clock, self._host.connection.settings)
+        new = partial(Instance, connection=connection, is_shared=True, only_queues=self._queues, failures=self.failures)
         async with contextlib.AsyncExitStack() as stack:
-            stack.callback(setattr, host, "under_test", host.under_test)
-            stack.callback(setattr, sender, "clock", sender.clock)
-            host.under_test, sender.clock = True, self.clock
-            await host.start(instance)
-            stack.push_async_callback(lambda: host.instance.stop())
+            await stack.enter_async_context(connection)
+            self._server = connection.server
+            for host in self._hosts:
+                sender, instance = host.declared.sender, new(host.declared)
+                if host is self._host:
+                    instance.on_prepared = self._restore()
+                for owner, name in ((host, "under_test"), (sender, "clock"), (sender.schemas, "first")):
+                    stack.callback(setattr, owner, name, getattr(owner, name))
+                host.under_test, sender.clock, sender.schemas.first = True, self.clock, self._sender.schemas
+                await host.start(instance)
+                stack.push_async_callback(lambda of: of.instance.stop(), host)
+                for each in instance.jobs:  # their tasks have not begun yet
+                    each.first_job = connection.first_jobs[each.queue.name]
             self._stack = stack.pop_all()
         await self.settle()
         return self
@@ -126,7 +147,7 @@ class AppTest:
         await self._stack.aclose()
 
     def __enter__(self) -> BlockingAppTest:
-        blocking = BlockingAppTest(self, lambda: self._host.instance.runners)
+        blocking = BlockingAppTest(self, self._runners)
         self._end = blocking._close
         return blocking
 
@@ -141,13 +162,14 @@ class AppTest:
         `timestamp_ms` is its time in ms since 1970. Default: the time of the test's clock. If the topic has no declared
         type, text is stored as other clients store it.
         """
-        await self._sender.schemas.register(topic)
-        declared = self._host.declared.topics.get(topic)
+        app = self._declaring(topic)
+        await app.sender.schemas.register(topic)
+        declared = app.topics.get(topic)
         if declared is not None and declared.is_untyped and type(value) is str and reads_as_text(value):
             key, value = declared.encode(key, None)[0], value.encode()
         else:
-            key, value = self._sender.to_bytes(topic, key, value)
-        send = self._sender.app.send_bytes  # it works in any event loop
+            key, value = app.to_bytes(topic, key, value)
+        send = app.sender.app.send_bytes  # it works in any event loop
         sent: Sent = await send(topic, value, key=key, headers=headers, timestamp_ms=timestamp_ms)
         await self.settle()
         return sent
@@ -171,7 +193,7 @@ class AppTest:
     async def records(self, topic: str) -> list[ConsumerRecord]:
         """Return all records of a topic, partition by partition, with the declared types."""
         found = self.engine.topics.get(topic)
-        declared = self._host.declared.topics.get(topic)
+        declared = self._declaring(topic).topics.get(topic)
         if found is None:
             return []
         raw = [record for number in range(found.partitions) for record in await self._partition(found, number)]
@@ -205,11 +227,27 @@ class AppTest:
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    @property
-    def _server(self) -> MemoryServer:
-        storage = self.engine.storage
-        assert isinstance(storage, MemoryStorage)
-        return storage.server
+    def _runners(self) -> list[Runner]:
+        return [runner for each in self._hosts for runner in each.instance.runners]
+
+    def _declaring(self, topic: str) -> Declarations:
+        """Those of the first app that declares a topic."""
+        return next((each for each in self._hosts if topic in each.declared.topics), self._host).declared
+
+    def _restore(self) -> Callable[[], None]:
+        """Begin with the topics and groups that the last test has created. Returns what keeps them for the next one."""
+        host, declared, call = self._host, self._host.declared, self._server.command
+        sizes = len(declared.subscriptions), len(declared.topology.nodes)
+        key = host.connection.settings, self.clock.now_ms(), *declared.topics, sizes
+        for each in host.test_data.get(key, ()):
+            call("RESTORE", *each, "REPLACE")
+
+        def keep() -> None:
+            if key not in host.test_data:
+                names = call("KEYS", "*")
+                host.test_data = {key: [(each, max(0, call("PTTL", each)), call("DUMP", each)) for each in names]}
+
+        return keep
 
     async def _finish_step(self, step_s: float) -> float:
         """Wait until all that is due is done, but at most for `step_s`. Returns how long the next step may take.
@@ -234,7 +272,7 @@ class AppTest:
             for number in range(topic.partitions):
                 key = self.engine.log.partitions.get(topic, number).keys.delayed
                 found += map(int, self._server.command("ZRANGEBYSCORE", key, *later)[1:])
-        found += [await each.next_due_ms() for each in self._host.instance.runners]
+        found += [await each.next_due_ms() for each in self._runners()]
         return min((each for each in found if each is not None and each > self.clock.now_ms()), default=None)
 
     def _move_clock(self, now_ms: int) -> None:
@@ -249,8 +287,9 @@ class AppTest:
                 while not await reached():  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
+            health = ", ".join(str(each.instance.health()) for each in self._hosts)
             raise TimeoutError(
-                f"Handlers still run after {timeout_s} s: {self._host.instance.health()}. To test a handler that hangs,"
+                f"Handlers still run after {timeout_s} s: {health}. To test a handler that hangs,"
                 " send with `app.send`, then move the clock with `advance`."
             ) from None
 
@@ -268,13 +307,14 @@ class AppTest:
 
     async def _all(self, check: Callable[[Runner], Awaitable[bool]]) -> bool:
         """Whether all runners pass. The check awaits, so it counts only if no record has begun or ended meanwhile."""
-        before, runners = self._activity(), self._host.instance.runners
+        before, runners = self._activity(), self._runners()
         return all([await check(each) for each in runners]) and before == self._activity()
 
     def _activity(self) -> list[object]:
         """See `Runner.activity`. Raises what stopped the app."""
-        activity = [each.activity() for each in self._host.instance.runners]
-        self._host.instance.supervisor.check()
+        activity = [each.activity() for each in self._runners()]
+        for host in self._hosts:
+            host.instance.supervisor.check()
         return activity
 
     async def _partition(self, topic: Topic, number: int) -> list[ConsumerRecord]:

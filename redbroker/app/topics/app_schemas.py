@@ -29,6 +29,7 @@ class AppSchemas(dict[str, Sequence[Registered]]):
         self._max_block_s = max_block_s
         self._started: tuple[Settings, bool] | None = None
         self._registry: Registry | None = None
+        self.first = self  # of the first app of a test: all its apps have one registry
 
     def add(self, topic: str, schemas: Sequence[Registered]) -> None:
         """Add those of a topic, also while the app runs."""
@@ -49,6 +50,8 @@ class AppSchemas(dict[str, Sequence[Registered]]):
         """That of the started app. A test has one in memory: its own, unless the URL names one."""
         from redbroker.schemas.registry import Registry, mock_client
 
+        if self.first is not self:
+            return self.first.registry
         if self._registry is None:
             assert self._started is not None
             settings, under_test = self._started

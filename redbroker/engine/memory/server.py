@@ -71,6 +71,8 @@ class MemoryServer:
         """Receives the channel and the text of each message."""
         self.appended = 0
         """How many entries all streams have received."""
+        self.added: Callable[[bytes], object] = lambda key: None
+        """Receives the key of each stream or sorted set that gets an entry, and each key that is restored."""
         server = fakeredis.FakeServer()
         server.dbs[0] = ClockedDatabase(server.lock, now_ms)
         with real_redis_py():
@@ -111,8 +113,9 @@ class MemoryServer:
                 return sum(map(len, self.command("HGETALL", key))) if self.command("TYPE", key) == b"hash" else None
             case [b"HRANDFIELD", key, count, b"WITHVALUES"]:
                 return self.command("HGETALL", key)[: 2 * int(count)]
-            case [b"XADD", *_]:
-                self.appended += 1
+            case [b"XADD" | b"ZADD" | b"RESTORE" as name, key, *_]:
+                self.appended += name == b"XADD"
+                self.added(key)
         return self._execute(*words)
 
     def _send(self, *words: bytes) -> Any:

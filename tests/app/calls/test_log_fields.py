@@ -79,7 +79,7 @@ async def test_lines_of_a_handler_and_of_its_retry_name_the_original_record(
         "-/-1/-1 - 0 outside",
     ]  # fmt: skip
     own = [each for each in caplog.records if each.name.startswith("redbroker") and hasattr(each, "attempt")]
-    assert [(each.levelname, each.offset, each.attempt) for each in own] == [("INFO", 1, 1), ("WARNING", 1, 2)]
+    assert [(each.levelname, each.offset, each.attempt) for each in own] == [("INFO", 1, 1), ("ERROR", 1, 2)]
 
 
 async def test_jobs_that_run_at_once_have_their_own_fields(written: Written) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from unittest import mock
 
 import pytest
 
@@ -14,6 +16,8 @@ from redbroker.app.retries import Retry
 from redbroker.base.errors import KafkaError
 from redbroker.client.connection import Connection
 from redbroker.client.errors import DeserializationError, SerializationError
+from redbroker.engine.memory.server import MemoryServer
+from redbroker.schemas.avro import Avro
 
 
 @dataclass
@@ -293,3 +297,81 @@ async def test_a_scheduled_job_sends_a_unique_one_at_the_last_moment_of_advance(
     async with app.test() as t:
         await t.advance(900)
     assert ran == [0, 1]
+
+
+async def test_queues_without_jobs_need_few_scripts_and_no_test_sees_an_earlier_one() -> None:
+    app, done = RedBroker("embedded:"), list[int]()
+    queues = [app.queue(f"queue.{number}", priorities=number == 0) for number in range(8)]
+    functions = [each.function(name="work")(lambda row: done.append(row)) for each in queues]
+    for _ in range(2):
+        async with app.test() as t:
+            await functions[0].options(priority="low").send(1)
+            await functions[1].options(delay="1m").send(2)
+            await t.advance(60)
+            assert await t.jobs(functions[0]) == [{"row": 1}]
+    assert done == [1, 2, 1, 2]
+    with mock.patch.object(MemoryServer, "run", autospec=True, side_effect=MemoryServer.run) as run:
+        async with app.test() as t:
+            assert {each["state"] for each in app.health()["queues"]} == {"running"}
+            assert t.engine.topics.get("queue.7.dlq") is not None
+    assert run.call_count < 25  # to create the queues and join their groups takes over 200
+
+
+async def test_each_test_has_the_schedules_of_its_own_clock_and_its_hooks_run_once() -> None:
+    app, runs = RedBroker("embedded:"), list[str]()
+    app.queue("nightly").function(name="clean", every="0 3 * * *")(lambda: runs.append("clean"))
+    lines = app.topic("lines", value=str)
+
+    @app.around_process
+    async def greet() -> AsyncIterator[None]:
+        await lines.send("hello")
+        yield
+
+    for hour, expected in ((2, ["clean"]), (2, ["clean"]), (4, [])):
+        runs.clear()
+        async with app.test(start=datetime(2026, 5, 1, hour, tzinfo=UTC)) as t:
+            await t.advance("2h")
+            assert (runs, await t.sent("lines")) == (expected, ["hello"])
+
+
+def two_services() -> tuple[RedBroker, RedBroker, list[int]]:
+    """An order goes to billing, and its invoice back, as a delayed job."""
+    shop, billing, mailed = RedBroker("embedded:"), RedBroker("redis://127.0.0.1:1"), list[int]()
+    schema = Avro({"type": "record", "name": "Order", "fields": [{"name": "id", "type": "long"}]})
+    shop.topic("orders", value=Order, value_schema=schema)
+    billing.topic("invoices", value=Invoice)
+    shop.queue("mails", value=int).worker()(lambda order: mailed.append(order))
+    mails = billing.queue("mails", value=int)
+
+    @billing.topic("orders", value=Order, value_schema=schema).subscribe(group="billing", to="invoices")
+    async def bill(order: Order) -> Invoice:
+        await mails.send(100 // order.id, delay="1h")
+        return Invoice(order.id)
+
+    return shop, billing, mailed
+
+
+async def test_two_apps_share_topics_schemas_and_the_clock() -> None:
+    shop, billing, mailed = two_services()
+    async with shop.test(billing) as t:
+        await t.send("orders", Order(1))
+        assert (await t.sent("invoices"), mailed) == ([Invoice(1)], [])
+        await t.advance("1h")
+        assert mailed == [100]
+        with pytest.raises(ZeroDivisionError):
+            await t.send("orders", Order(0))
+    async with billing.test() as t:  # alone again
+        await t.send("orders", Order(2))
+        assert await t.sent("invoices") == [Invoice(2)]
+
+
+def test_two_apps_share_a_test_without_async() -> None:
+    shop, billing, mailed = two_services()
+    with billing.test(shop, queues=["mails"]) as t:
+        t.send("orders", Order(1))
+        t.advance("1h")
+    assert mailed == [100]
+    with pytest.raises(ValueError, match="key_prefix"):
+        shop.test(RedBroker("embedded:", key_prefix="other"))
+    with pytest.raises(TypeError, match="start="):
+        shop.test(datetime.now(UTC))  # type: ignore[arg-type]

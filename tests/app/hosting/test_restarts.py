@@ -1,0 +1,148 @@
+"""Subscriptions, queues and streams that fail in a program that continues."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import threading
+from typing import Any
+
+import pytest
+
+from redbroker import RedBroker
+from redbroker.app.hosting import restarts
+from redbroker.app.jobs.reporter import Reporter
+from redbroker.base.types import TopicPartition
+from redbroker.client.connection import Connection
+from tests.support.apps import instance_of
+from tests.support.reading import committed
+from tests.support.waiting import until
+
+
+def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [each.getMessage() for each in caplog.records if each.levelname == "ERROR" and each.exc_info]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("kind", ["handler", "batch", "exactly_once", "stream"])
+async def test_it_continues_with_the_record_that_failed_and_is_unhealthy_until_then(
+    connection: Connection, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    app, done, failed_s = RedBroker(connection, application_id="shop"), list[int](), list[float]()
+
+    def handle(value: Any) -> None:
+        for number in value if kind == "batch" else [value]:
+            if number == 1 and len(errors(caplog)) < 3:
+                failed_s.append(now_s())
+                raise ConnectionError("the database restarts")
+            done.append(number)
+
+    async def in_loop(value: Any) -> None:
+        handle(value)
+
+    numbers, now_s = app.topic("numbers", value=int, partitions=1), asyncio.get_running_loop().time
+    if kind == "stream":
+        app.stream("numbers").map(handle).to("results")
+    else:
+        options: Any = {"batch": {"batch": 1}, "exactly_once": {"exactly_once": True}}.get(kind, {})
+        numbers.subscribe(group="g", **options)(in_loop)
+    async with app:
+        for number in range(3):
+            await numbers.send(number)
+        await until(lambda: app.health()["failure"])
+        while 1 not in done:
+            assert not app.health()["healthy"] and "the database restarts" in app.health()["failure"]
+            await asyncio.sleep(0.1)
+        await until(lambda: app.health()["healthy"], 5)
+        assert app.health()["failure"] is None
+    assert done[-2:] == [1, 2] and (kind == "stream" or done == [0, 1, 2])
+    assert [each.partition("next start, in ")[2][:3] for each in errors(caplog)] == ["1 s", "2 s", "4 s"]
+    assert sum(later - each >= 1 for each, later in itertools.pairwise(failed_s)) == 2
+
+
+@pytest.mark.virtual_time
+async def test_a_group_that_begins_at_the_end_skips_nothing_after_a_failure(connection: Connection) -> None:
+    app, seen = RedBroker(connection), list[str]()
+    words = app.topic("words", value=str, partitions=2)
+
+    @words.subscribe(group="g", auto_offset_reset="latest")
+    async def handle(word: str) -> None:
+        seen.append(word)
+        if len(seen) == 1:
+            raise ConnectionError
+
+    async with app.sending():
+        await words.send("old", partition=1)
+    async with app:
+        await asyncio.sleep(5)
+        await words.send("fails", partition=0)
+        await until(lambda: app.health()["failure"] is not None)
+        await words.send("in the pause", partition=1)
+        await until(lambda: app.health()["healthy"])
+    assert sorted(seen) == ["fails", "fails", "in the pause"]
+
+
+@pytest.mark.virtual_time
+async def test_a_queue_starts_again(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    app, done = RedBroker(connection), list[int]()
+
+    @app.queue("jobs").function
+    async def work(number: int) -> None:
+        done.append(number)
+
+    async def broken(_: Reporter) -> None:
+        monkeypatch.setattr(Reporter, "run", run)
+        raise RuntimeError("broken")
+
+    run = Reporter.run
+    monkeypatch.setattr(Reporter, "run", broken)
+    async with app:
+        await until(lambda: app.health()["failure"] == "broken")
+        await work.send(7)
+        await until(lambda: app.health()["healthy"])
+    assert done == [7]
+
+
+@pytest.mark.virtual_time
+async def test_a_stop_lets_a_failed_subscription_finish_its_other_records(
+    connection: Connection, caplog: pytest.LogCaptureFixture
+) -> None:
+    app, began = RedBroker(connection), asyncio.Event()
+    words = app.topic("words", value=str, partitions=2)
+
+    @words.subscribe(group="g")
+    async def handle(word: str) -> None:
+        if word == "fails":
+            await began.wait()
+            raise ConnectionError
+        began.set()
+        await asyncio.sleep(3)
+
+    async with app:
+        await words.send("slow", partition=0)
+        await words.send("fails", partition=1)
+        await began.wait()
+        await asyncio.sleep(1)
+    assert await committed(connection, "g") == {TopicPartition("words", 0): 1}
+    [error] = errors(caplog)
+    assert error.endswith("until the app restarts: ConnectionError")
+
+
+async def test_threads_that_hang_end_the_restarts(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(restarts, "LATE_MAX", 3)
+    monkeypatch.setattr(restarts, "PAUSE_S", 0.001)
+    app, released, calls = RedBroker(connection), threading.Event(), list[str]()
+    words = app.topic("words", value=str, partitions=1)
+
+    @words.subscribe(group="g", timeout_s=0.01)
+    def hang(word: str) -> None:
+        calls.append(word)
+        released.wait(30)
+
+    try:
+        async with app:
+            await words.send("x")
+            await until(lambda: instance_of(app).supervisor.failure and len(calls) >= 3)
+    finally:
+        released.set()
+    assert len(calls) == 3
