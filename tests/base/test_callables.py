@@ -80,6 +80,13 @@ async def check():
             await t.send("counted", Report(1), key="k")
         assert (await t.records("totals"))[-1].value == b"2"
         assert not t.failures
+    for declare in (
+        lambda app: app.topic("t", value=list[Priced]).subscribe(group="g", dlq="d"),
+        lambda app: app.queue("q", value=Priced).worker,
+    ):
+        declare(other := RedBroker())(lambda value: None)
+        with pytest.raises(TypeError, match="needs Decimal. Fix: import it"):
+            async with other.test(): ...
 """
 
 

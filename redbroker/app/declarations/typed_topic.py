@@ -13,6 +13,7 @@ from redbroker.app.retries import NEVER, Retry
 from redbroker.app.sending.blocking_sends import BlockingTopic
 from redbroker.app.sending.handler_call import sends
 from redbroker.app.values.encoding import BY_TYPE, Encoding, encode_parts, serdes_of
+from redbroker.app.values.value_types import missing_name
 from redbroker.base.arguments import whole_number
 from redbroker.base.durations import Duration, in_ms, in_seconds, time_left_s, time_limit_s
 from redbroker.client.errors import SerializationError
@@ -125,6 +126,12 @@ class TypedTopic(Generic[K, V]):
         in_state = with_text(keys.in_state) if key is bytes else keys.in_state
         self.serdes = self._key if self.has_own_keys else in_state, ANY if self.is_untyped else self._value
         self.state_serdes = in_state, values.in_state  # of streams: for stores and internal topics
+
+    def check_types(self) -> None:
+        """Raise TypeError if no record could be decoded. Only at the start are all classes of the program defined."""
+        for kind, serde in zip(self.types, (self._key, self._value), strict=True):
+            if not isinstance(serde, OwnSerde) and (name := missing_name(kind)):
+                raise TypeError(f"A field of {kind} needs {name}. Fix: import it, and not under TYPE_CHECKING.")
 
     @sends
     async def send(

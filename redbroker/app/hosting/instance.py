@@ -195,6 +195,8 @@ class Instance:
         settings = declared.config.given(ConsumerConfig)
         if any(each.exactly_once for each in declared.subscriptions):
             keep_context(asyncio.get_running_loop())
+        for topic in [each.topic for each in declared.subscriptions] + [queue.topic for queue, _ in self._workers]:
+            declared.topics[topic.name].check_types()
         shared = settings, exclusive, declared.hooks.handler
         makers: list[Callable[[], Runner]] = [
             *(partial(SubscriptionRunner, each, self, sender, *shared) for each in declared.subscriptions),

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection
 from types import GenericAlias, NoneType, UnionType
 from typing import Annotated, Any, NewType, Union, get_args, get_origin
 
-from pydantic import BaseModel
+from pydantic import BaseModel, TypeAdapter
 from typing_extensions import is_protocol, is_typeddict
 
 from redbroker.base.callables import is_wrapped
@@ -48,6 +48,16 @@ def check_value_type(
     if batch or never_worked or lacks_a_field(passed, annotation):
         raise TypeError(message)
     return message
+
+
+def missing_name(kind: Any) -> str | None:
+    """A name that the fields of a type need, and that does not exist."""
+    try:
+        if kind not in (bytes, str, dict, Any):
+            TypeAdapter(kind).rebuild()
+    except Exception as error:
+        return error.name if isinstance(error, NameError) else None
+    return None
 
 
 def differs(passed: Any, annotation: Any) -> bool:
