@@ -20,6 +20,7 @@ from redbroker.app.calls.processes.child import Child, ProcessDiedError
 from redbroker.app.calls.processes.pool import Processes
 from redbroker.app.calls.processes.sends import child_sends
 from redbroker.app.calls.processes.template import Template, TemplateError
+from redbroker.app.calls.processes.variables import Variables
 from redbroker.app.jobs.job import Job
 from redbroker.app.jobs.job_results import encode_result, result_type
 from redbroker.jobs.records import wants_result
@@ -46,13 +47,16 @@ class ChildFunction:
     """Runs one job in a child. Returns its encoded result, or nothing if no sender wants that."""
 
     processes: Processes
+    variables: Variables | None = None
 
     def __init__(self, queue: QueueOptions, name: str, target: Target, hooks: Sequence[Hook]) -> None:
         self._queue, self._name, self._signature = queue, name, target.signature
         self._handler = Handler(target.function, kind=Job, signature=target.signature, hooks=hooks)
         self._result_type = result_type(target.function)
 
-    def __call__(self, report: Callable[[bytes], None], record: ConsumerRecord, attempt: int) -> bytes:
+    def __call__(self, report: Callable[[bytes], None], record: ConsumerRecord, attempt: int, changed: Any) -> bytes:
+        if self.variables is not None:
+            self.variables.set(changed)
         signature, job = self._signature, Job(record, attempt, self._name)
         value = self._queue.topic.decode(record).value if signature is None else signature.decode(record.value)
         job.followed = Reporter(report) if wants_result(record) else None
@@ -63,8 +67,9 @@ class ChildFunction:
     async def run(self, child: Child, job: Job) -> Any:
         """In the app: let a child make this call. A TemplateError would say that the job has not begun."""
         reported = None if job.followed is None else job.followed.report
+        changed = self.variables and self.variables.changed()
         try:
-            return await child.run(self, job.record, job.attempt, reported=reported)
+            return await child.run(self, job.record, job.attempt, changed, reported=reported)
         except TemplateError as error:
             raise ProcessDiedError(str(error)) from None
 
@@ -92,6 +97,9 @@ class OwnProcesses:
             for name, target in worker.targets.items()
             if target.own_process
         }
+        variables = Variables() if any(each.is_async for each in (*self._hooks.job, *self._hooks.process)) else None
+        for function in self.functions.values():
+            function.variables = variables
         around = functools.partial(around_plain, [each for each in self._hooks.process if not each.is_async])
         template = self.template = Template(self.functions.values(), around)
         self._pools = {queue.name: Processes(template, worker.concurrency) for queue, worker in own}

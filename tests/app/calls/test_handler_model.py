@@ -14,9 +14,10 @@ from typing import Any
 from unittest import mock
 
 import pytest
+import structlog
 from fastapi import Depends
 
-from redbroker import BatchContext, Context, JobError, RedBroker, Retry
+from redbroker import BatchContext, Context, Job, JobError, RedBroker, Retry
 from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.hooks import Hook
 from redbroker.app.calls.threads import Threads
@@ -139,7 +140,7 @@ async def test_each_kind_as_a_job(hook: str) -> None:
     await check_jobs(app, seen.append, seen.copy)
 
 
-IN_CHILD = [name for name in hooks(print) if not name.startswith("async")]
+IN_CHILD = list(hooks(print))
 
 
 @pytest.mark.parametrize("hook", [IN_CHILD[0], *(pytest.param(each, marks=pytest.mark.long) for each in IN_CHILD[1:])])
@@ -153,6 +154,28 @@ async def test_each_kind_in_a_child(valkey: Server, tmp_path: Path, hook: str) -
 
     app.around_job(hooks(note)[hook])
     await check_jobs(app, note, lambda: path.read_text().splitlines(), own_process=True)
+
+
+async def test_a_child_gets_the_variables_of_async_hooks(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
+    app, lock = RedBroker(valkey.url), ContextVar[Any]("a lock")
+
+    @app.around_job
+    async def hook(job: Job) -> Any:
+        with contextlib.ExitStack() as stack:
+            if job.key:
+                stack.callback(SESSION.reset, SESSION.set(job.key))
+                stack.callback(lock.reset, lock.set(threading.Lock()))
+                stack.enter_context(structlog.contextvars.bound_contextvars(tenant=job.key))
+            yield
+
+    @app.queue("work", concurrency=1).function(own_process=True, result=True)
+    def work() -> Any:
+        return [SESSION.get(), structlog.contextvars.get_contextvars()]
+
+    async with app:
+        for key, expected in ("ann", ["ann", {"tenant": "ann"}]), (None, ["no session", {}]):
+            assert await (await work.options(key=key).send()).result(30) == expected
+    assert caplog.text.count("lack the context variable") == caplog.text.count("variable 'a lock'") == 1
 
 
 async def check_handler(function: Any, hook: Any, seen: list[str]) -> None:
