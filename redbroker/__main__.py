@@ -24,6 +24,10 @@ def main() -> NoReturn:
     gc.disable()  # imports create many objects and no garbage; `running.run` enables it again
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
+    from redbroker.base.errors import has_only_sdk, install_fix
+
+    if has_only_sdk():
+        sys.exit(f"redbroker: redbroker-sdk has no commands, such as the worker and the console. fix: {install_fix()}")
     from redbroker.cli import main as run
 
     try:

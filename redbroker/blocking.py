@@ -2,6 +2,47 @@
 
 from __future__ import annotations
 
-from redbroker.client.blocking import Admin as Admin
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Unpack
+
+from redbroker.client.admin import Admin as AsyncAdmin
+from redbroker.client.blocking import Blocking, from_async
 from redbroker.client.blocking import Consumer as Consumer
 from redbroker.client.blocking import Producer as Producer
+
+if TYPE_CHECKING:
+    from redbroker.client.connection import Connection
+    from redbroker.client.keywords import ConnectionSettings
+
+__all__ = ["Admin", "Consumer", "Producer"]
+
+
+class Admin(Blocking):
+    """`redbroker.Admin` without async.
+
+    with Admin("redis://localhost:6379") as admin:
+        admin.create_topic("orders", partitions=12)
+    """
+
+    async_class = AsyncAdmin
+
+    def __init__(
+        self, storage: str | Connection | None = None, config: Mapping[str, Any] | None = None,
+        **settings: Unpack[ConnectionSettings],
+    ) -> None:  # fmt: skip
+        super().__init__(storage, config, **settings)
+
+    create_topic = from_async(AsyncAdmin.create_topic)
+    delete_topic = from_async(AsyncAdmin.delete_topic)
+    list_topics = from_async(AsyncAdmin.list_topics)
+    describe_topic = from_async(AsyncAdmin.describe_topic)
+    add_partitions = from_async(AsyncAdmin.add_partitions)
+    configs = from_async(AsyncAdmin.configs)
+    alter_configs = from_async(AsyncAdmin.alter_configs)
+    trim = from_async(AsyncAdmin.trim)
+    list_groups = from_async(AsyncAdmin.list_groups)
+    describe_group = from_async(AsyncAdmin.describe_group)
+    offsets = from_async(AsyncAdmin.offsets)
+    seek = from_async(AsyncAdmin.seek)
+    delete_group = from_async(AsyncAdmin.delete_group)
+    describe_cluster = from_async(AsyncAdmin.describe_cluster)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import enum
 import re
+import sys
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
 
@@ -271,9 +272,19 @@ def known_later(subject: str, code: ErrorCode = ErrorCode.UNSUPPORTED_VERSION) -
     return KafkaError(code, f"{subject}, which only a later version of RedBroker knows. fix: update this process")
 
 
+def has_only_sdk() -> bool:
+    """Whether `redbroker-sdk` is installed, and the full package is not. importlib.metadata takes 20 ms to import."""
+    from glob import glob
+
+    found = {name.partition("-")[0] for folder in sys.path for name in glob("redbroker*.dist-info", root_dir=folder)}
+    return "redbroker_sdk" in found and "redbroker" not in found
+
+
 def install_fix(extra: str = "") -> str:
     """How to install RedBroker, or an extra of it. In a package index, its name can belong to another project."""
-    target = f'".[{extra}]"' if extra else "."
+    target = "." if extra in ("", "test", "embedded") else f'".[{extra}]"'
+    if extra in ("test", "embedded", "schemas") and has_only_sdk():
+        target = f'"./sdk[{extra}]"'
     return f"run `pip install {target}` in your clone of RedBroker"
 
 

@@ -24,13 +24,13 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeVar, Unpack, cast
 
 import anyio
 
 from redbroker.base.durations import Duration
-from redbroker.client.admin import Admin as AsyncAdmin
 from redbroker.client.consumer.commits import Offsets
 from redbroker.client.consumer.consumer import Consumer as AsyncConsumer
 from redbroker.client.consumer.work import Work as AsyncWork
@@ -42,9 +42,9 @@ from redbroker.client.types import ConsumerRecord, Sent
 
 if TYPE_CHECKING:
     from redbroker.client.connection import Connection
-    from redbroker.client.keywords import ConnectionSettings, ConsumerSettings, ProducerSettings
+    from redbroker.client.keywords import ConsumerSettings, ProducerSettings
 
-__all__ = ["Admin", "Consumer", "Producer"]
+__all__ = ["Admin", "Consumer", "Producer"]  # noqa: F822
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -277,35 +277,11 @@ class SendLimit:
             self._changed.notify_all()
 
 
-class Admin(Blocking):
-    """`redbroker.Admin` without async.
-
-    with Admin("redis://localhost:6379") as admin:
-        admin.create_topic("orders", partitions=12)
-    """
-
-    async_class = AsyncAdmin
-
-    def __init__(
-        self, storage: str | Connection | None = None, config: Mapping[str, Any] | None = None,
-        **settings: Unpack[ConnectionSettings],
-    ) -> None:  # fmt: skip
-        super().__init__(storage, config, **settings)
-
-    create_topic = from_async(AsyncAdmin.create_topic)
-    delete_topic = from_async(AsyncAdmin.delete_topic)
-    list_topics = from_async(AsyncAdmin.list_topics)
-    describe_topic = from_async(AsyncAdmin.describe_topic)
-    add_partitions = from_async(AsyncAdmin.add_partitions)
-    configs = from_async(AsyncAdmin.configs)
-    alter_configs = from_async(AsyncAdmin.alter_configs)
-    trim = from_async(AsyncAdmin.trim)
-    list_groups = from_async(AsyncAdmin.list_groups)
-    describe_group = from_async(AsyncAdmin.describe_group)
-    offsets = from_async(AsyncAdmin.offsets)
-    seek = from_async(AsyncAdmin.seek)
-    delete_group = from_async(AsyncAdmin.delete_group)
-    describe_cluster = from_async(AsyncAdmin.describe_cluster)
+def __getattr__(name: str) -> Any:
+    """`Admin` was here in 0.7.0. Apps need this module, but not all that `Admin` imports."""
+    if name != "Admin":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return import_module("redbroker.blocking").Admin
 
 
 class Consumer(Blocking):

@@ -6,6 +6,7 @@ Errors name the setting and the cause. Those of OpenSSL do not, and it would ask
 from __future__ import annotations
 
 import ssl
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,7 +24,8 @@ def client_context(setting: str, ca_file: Path | None) -> ssl.SSLContext:
         return ssl.create_default_context(cafile=ca_file)
     except (OSError, ssl.SSLError) as error:
         if ca_file is not None:
-            read_certificates(setting, ca_file)
+            with suppress(ImportError):  # redbroker-sdk has no cryptography, which finds the exact cause
+                read_certificates(setting, ca_file)
         raise SettingsError(f"{setting} cannot be used: {error}.") from None
 
 
@@ -33,8 +35,9 @@ def load_own(context: ssl.SSLContext, prefix: str, cert_file: Path, key_file: Pa
     try:
         context.load_cert_chain(cert_file, key_file, password="")
     except (OSError, ssl.SSLError) as error:
-        own, *_ = read_certificates(cert, cert_file)
-        check_key(own, key_file or cert_file, key if key_file else cert)
+        with suppress(ImportError):
+            own, *_ = read_certificates(cert, cert_file)
+            check_key(own, key_file or cert_file, key if key_file else cert)
         raise SettingsError(f"{cert} or {key} cannot be used: {error}.") from None
 
 
@@ -54,9 +57,9 @@ def read(setting: str, file: Path) -> bytes:
 
 def read_certificates(setting: str, file: Path) -> list[Certificate]:
     """Return the certificates of a PEM file, at least one. Raises `SettingsError`."""
+    content = read(setting, file)
     from cryptography.x509 import load_pem_x509_certificates  # slow, and only needed with TLS
 
-    content = read(setting, file)
     try:
         return load_pem_x509_certificates(content)
     except ValueError:

@@ -21,8 +21,6 @@ from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.app.hosting.restarts import Restarts
 from redbroker.app.jobs.own_process import OwnProcesses
 from redbroker.app.jobs.runner import QueueRunner
-from redbroker.app.streams.runner import StreamRunner
-from redbroker.app.streams.topics import create_joined, prepare
 from redbroker.app.topics.creation import AppTopics
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.error_text import cause_of
@@ -38,6 +36,7 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.worker import Worker
+    from redbroker.app.streams.runner import StreamRunner
     from redbroker.client.connection import Connection
     from redbroker.client.types import ConsumerRecord
 
@@ -183,7 +182,10 @@ class Instance:
         with its first job.
         """
         declared, engine = self._declared, self.connection.engine
-        await create_joined(engine, declared.topology, declared.topics)
+        if declared.topology.nodes:
+            from redbroker.app.streams.topics import create_joined, prepare
+
+            await create_joined(engine, declared.topology, declared.topics)
         await self.topics.create()
         for queue in declared.queues.values():
             await queue.create()
@@ -203,6 +205,8 @@ class Instance:
             *(partial(QueueRunner, *each, self, sender, declared.hooks.job, self._processes) for each in self._workers),
         ]
         if declared.topology.nodes:
+            from redbroker.app.streams.runner import StreamRunner
+
             makers.append(lambda: StreamRunner(
                 declared.topology, declared.application_id, self.connection, sender.clock, declared.config, settings,
                 self._create_topics,

@@ -24,14 +24,19 @@ from functools import cache
 from typing import Any
 
 import orjson
-from lupa import lua51
 
+from redbroker.base.errors import install_fix
 from redbroker.engine.memory.unmocked import real_redis_py
 from redbroker.engine.scripts import Script
 from redbroker.engine.storage import Argument
 
-with real_redis_py():
-    import fakeredis
+try:
+    from lupa import lua51
+
+    with real_redis_py():
+        import fakeredis
+except ImportError as error:
+    raise ImportError(f"app.test() needs further packages ({error}). Fix: {install_fix('test')}") from error
 
 INFO = b"role:master\r\nconnected_slaves:0\r\nmaster_replid:%b\r\n" % (b"0" * 40)
 INTEGERS = {b"h": "h", b"H": "H", b"i4": "i", b"I4": "I", b"i8": "q"}

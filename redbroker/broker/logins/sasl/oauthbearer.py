@@ -16,6 +16,7 @@ from urllib.parse import unquote, urlsplit
 
 import jwt
 
+from redbroker.base.errors import install_fix
 from redbroker.broker.logins.sasl import Exchange, LoginFailed, SaslMechanism
 from redbroker.broker.logins.sasl.jwks import RETRY_S, KeySet, KeysUnavailable, ServerUnavailable, download, read_file
 from redbroker.security.addresses import is_loopback
@@ -47,6 +48,8 @@ class OAuthBearer(SaslMechanism):
     name = "OAUTHBEARER"
 
     def __init__(self, settings: Settings) -> None:
+        if tuple(map(int, jwt.__version__.split(".")[:2])) < (2, 15):  # earlier ones check less, without an error
+            raise SettingsError(f"OAUTHBEARER needs pyjwt 2.15, not {jwt.__version__}. fix: {install_fix('oauth')}")
         for name in ("oauth_jwks_url", "oauth_issuer", "oauth_audience"):
             if not getattr(settings, name):
                 raise SettingsError(f"OAUTHBEARER needs the setting {name}, too; without it, no token can be verified.")
