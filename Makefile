@@ -8,7 +8,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lowest newest release check check-types check-rest bench faults simulate containers clients suites format docs dashboards clean
+.PHONY: help demo test lowest newest thin release check check-types check-rest bench faults simulate containers clients suites format docs dashboards clean
 
 help:            ## show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -46,6 +46,9 @@ SDK := $(addprefix tests/, \
 
 newest: .venv/.newest ## run the tests of the SDK with the newest Python; NEWEST=PATH: if it is not on the PATH
 	@.venv/newest/bin/python -m pytest -n 4 --dist loadfile $(or $(ARGS),$(SDK))
+
+thin: .venv/.test    ## install redbroker-sdk outside the clone, and run a service; NEWEST=PATH: as for newest
+	@$(PY) -m tests.system.thin
 
 release:         ## run all that must pass before a release; PARTS="lowest faults": only these parts
 	@sh .ci/release $(PARTS)

@@ -180,7 +180,7 @@ def test_texts_use_plain_words() -> None:
 def tracked_texts() -> list[Path]:
     """Code, scripts and documents, without generated ones."""
     suffixes = {".py", ".lua", ".md", ".yml", ".yaml", ".c", ".sh", ".toml", ".txt", ".html", ".css", ".js"}
-    folders = [*OURS, "deploy"]
+    folders = [*OURS, "deploy", "sdk"]
     inside = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.suffix in suffixes]
     return sorted(
         path
@@ -193,8 +193,8 @@ FROM_AN_INDEX = re.compile(
     r"""
     \b(?: (?:pip[\d.]*|pipx|uv|poetry|pdm|pipenv|conda|mamba) (?:\ -\S+|\ tool)* \ (?:install|add|download|wheel|inject)
         | pipx\ run | uvx | uv\ tool\ run | run\ --with )
-    (?:\ (?:-\S+|[\w.\[\]=<>~-]*[\w\]]))*? (?<!-package) \ redbroker(?![\w/-]|\.\w)
-    | (?<!extra\ )(?<!installing\ ) \bredbroker(?:\[|\ ?[=<>~]=\ ?\d)  # a requirement
+    (?:\ (?:-\S+|[\w.\[\]=<>~-]*[\w\]]))*? (?<!-package) \ redbroker(?:[-_]sdk)?(?![\w/-]|\.\w|\ @)
+    | (?<!extra\ )(?<!installing\ ) \bredbroker(?:[-_]sdk)?(?:\[(?![\w ]*\]\ @)|\ ?[=<>~]=\ ?\d)  # a requirement
     """,
     re.VERBOSE | re.IGNORECASE,
 )
@@ -221,6 +221,8 @@ def test_the_rule_finds_each_way_to_install_from_an_index() -> None:
         '[python, "-m", "pip", "install", "redbroker"]',
         '"fix: pip install "\n    f"redbroker{extra}"',
         "uv add redbroker",
+        "uv add redbroker-sdk",
+        "redbroker-sdk[test]",
         "uv tool install redbroker",
         "uvx redbroker dev",
         "uv run --with redbroker app.py",

@@ -25,8 +25,6 @@ from redbroker.app.calls.log_fields import wrap_logging
 from redbroker.app.config import AppConfig
 from redbroker.app.declarations.stream_sources import StreamSources
 from redbroker.app.declarations.typed_topic import TypedTopic
-from redbroker.app.hosting.host import Host
-from redbroker.app.hosting.run import run
 from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob
@@ -96,6 +94,8 @@ class RedBroker(StreamSources):
     queues: dict[str, Queue[Any]]
 
     def __init__(self, storage: str | Connection | None = None, **settings: Unpack[AppSettings]) -> None:
+        from redbroker.app.hosting.host import Host  # a module that only names `RedBroker` needs no runners
+
         wrap_logging()
         self._host = Host(self, *configure_client(AppConfig, storage, None, settings))
         self._declared, self._calls, self._sender = self._host.declared, self._host.calls, self._host.declared.sender
@@ -254,6 +254,8 @@ class RedBroker(StreamSources):
         http     HOST:PORT for probes and metrics (docs/services.md). Default: the setting `app_http`. "": no port
         queues   run only the jobs of these queues. Default: all whose functions this process has imported
         """
+        from redbroker.app.hosting.run import run
+
         run(self._host, http, self._declared.known_queues(queues))
 
     @contextlib.asynccontextmanager

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any, get_args, get_origin
 
 import orjson
-from pydantic import BaseModel, TypeAdapter, ValidationError
+from pydantic import VERSION, BaseModel, TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
 from redbroker.base.types import record_name
@@ -25,6 +25,16 @@ from redbroker.client.types import ConsumerRecord
 from redbroker.streams.values.any_value import decode_value, without_ids
 from redbroker.streams.values.serdes import SchemaSerde, Serde
 from redbroker.streams.values.windowed_key import WindowedKey, windowed
+
+BOTH_NAMES: dict[str, Any] = {} if VERSION.startswith(("2.9.", "2.10.")) else {"by_alias": True, "by_name": True}
+
+
+def adapter_for(kind: Any) -> TypeAdapter[Any]:
+    """An adapter that reads with `BOTH_NAMES`. An earlier pydantic would give a field with an alias its default."""
+    adapter: TypeAdapter[Any] = TypeAdapter(kind)
+    if not BOTH_NAMES and "'validation_alias': " in repr(dict(adapter.core_schema)):
+        raise TypeError(f"Fields with an alias need pydantic 2.11, not {VERSION}. Fix: update pydantic.")
+    return adapter
 
 
 def _check_bytes(value: Any) -> bytes | None:
@@ -111,12 +121,12 @@ def serializer_for(kind: Any) -> Serde:
     try:
         if has_structs(kind):
             return _by_msgspec(kind)
-        adapter: TypeAdapter[Any] = TypeAdapter(kind)
+        adapter = adapter_for(kind)
     except Exception as fault:
         raise TypeError(f"{kind!r} is not a type for keys or values: {fault}") from None
 
     def read(data: bytes) -> Any:
-        return adapter.validator.validate_json(data, by_alias=True, by_name=True)
+        return adapter.validator.validate_json(data, **BOTH_NAMES)
 
     def with_aliases(value: Any) -> bytes:
         return adapter.serializer.to_json(value, by_alias=True, warnings=False)

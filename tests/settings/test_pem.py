@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,17 @@ from cryptography.hazmat.primitives import serialization as pem
 from redbroker.settings.config import SettingsError
 from redbroker.settings.pem import check_key, client_context, load_own, read_certificates
 from tests.support.certificates import Authority
+
+
+def test_without_cryptography_a_mistake_names_its_setting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "cryptography.x509", None)
+    (wrong := tmp_path / "wrong").write_text("no certificate")
+    with pytest.raises(SettingsError, match=r"storage_tls_ca_file: .*none cannot be read"):
+        client_context("storage_tls_ca_file", tmp_path / "none")
+    with pytest.raises(SettingsError, match="storage_tls_ca_file cannot be used"):
+        client_context("storage_tls_ca_file", wrong)
+    with pytest.raises(SettingsError, match="storage_tls_cert_file or storage_tls_key_file cannot be used"):
+        load_own(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), "storage_", wrong, None)
 
 
 def test_mistakes_name_the_setting_and_the_cause(tmp_path: Path) -> None:

@@ -12,15 +12,16 @@ from typing_extensions import TypeVar
 from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.streams.failures import check_failures
 from redbroker.base.durations import Span
+from redbroker.streams.flow import add_source
+from redbroker.streams.global_table import GlobalTable
+from redbroker.streams.stream import Stream
+from redbroker.streams.table import Table, to_table, versioned_table
 from redbroker.streams.topology import OnFailure, Topology, checked_ms, encoding, wrong
 from redbroker.streams.values.stored_fields import checked
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.settings.kafka_configs.values import ConfigValue
-    from redbroker.streams.global_table import GlobalTable
-    from redbroker.streams.stream import Stream
-    from redbroker.streams.table import Table
 
 
 Key = TypeVar("Key", default=str)
@@ -112,8 +113,6 @@ class StreamSources(ABC):
 
         users = app.table("users")
         """
-        from redbroker.streams.table import to_table, versioned_table
-
         records = self._source(topic, key, value, partitions, timestamp, on_failure, dlq, is_table=True)
         if self.topics[topic].has_own_keys:
             records = records.repartition(name=f"{store or topic}-keys")
@@ -141,9 +140,6 @@ class StreamSources(ABC):
         countries = app.global_table("countries")
         orders.join(countries, lambda order, country: {**order, **country}, on=lambda order: order["country"])
         """
-        from redbroker.streams.global_table import GlobalTable
-        from redbroker.streams.table import to_table
-
         records = self._source(topic, key, value, partitions, timestamp, on_failure, dlq, is_table=True, is_global=True)
         to_table(records, store or topic)
         return GlobalTable(topic, store or topic)
@@ -154,8 +150,6 @@ class StreamSources(ABC):
         is_table: bool = False, is_global: bool = False,
     ) -> Stream[Any, Any]:  # fmt: skip
         from redbroker.app.streams import runner, topics  # noqa: F401 - only apps with streams, and before their start
-        from redbroker.streams.flow import add_source
-        from redbroker.streams.stream import Stream
 
         failures = check_failures(topic, on_failure, dlq)
         if topic not in self.topics:

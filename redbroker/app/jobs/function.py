@@ -16,9 +16,11 @@ from redbroker.app.jobs.blocking_queue import AsyncQueue, BlockingQueue, SendOpt
 from redbroker.app.jobs.job import Job
 from redbroker.app.jobs.sent_job import BlockingSentJob, SentJob
 from redbroker.app.jobs.signature import Signature
-from redbroker.app.sending.sender import Sender
 from redbroker.base.python_internals import returns_coroutine
 from redbroker.client.types import ConsumerRecord
+
+if TYPE_CHECKING:
+    from redbroker.app.sending.sender import Sender
 
 __all__ = ["BlockingFunction", "FunctionQueue", "FunctionSender", "JobFunction"]
 

@@ -22,7 +22,7 @@ from pydantic_core import core_schema
 from redbroker.app.jobs.job import Job
 from redbroker.base.callables import check_callable, is_wrapped, signature_of
 from redbroker.client.differences import difference
-from redbroker.client.serializers import has_structs, reason
+from redbroker.client.serializers import BOTH_NAMES, adapter_for, has_structs, reason
 
 __all__ = ["Signature", "UnknownCall"]
 
@@ -104,7 +104,7 @@ class Signature:
     def decode(self, value: bytes) -> dict[str, Any]:
         """The arguments of a job by name. Raises UnknownCall if they do not fit, and ValueError if it is not JSON."""
         try:
-            found: dict[str, Any] = self._adapter.validator.validate_json(value, by_alias=True, by_name=True)
+            found: dict[str, Any] = self._adapter.validator.validate_json(value, **BOTH_NAMES)
         except ValidationError as error:
             if error.errors()[0]["type"] == "json_invalid":
                 raise ValueError(f"The job is not JSON: {reason(error)}.") from None
@@ -153,7 +153,7 @@ class Signature:
             parts = {"function": core_schema.str_schema(), "arguments": arguments}
             return core_schema.typed_dict_schema({name: core_schema.typed_dict_field(at) for name, at in parts.items()})
 
-        return TypeAdapter(Annotated[Any, GetPydanticSchema(schema)])
+        return adapter_for(Annotated[Any, GetPydanticSchema(schema)])
 
 
 def is_job(kind: Any) -> bool:

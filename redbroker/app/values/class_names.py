@@ -12,6 +12,7 @@ from typing import Any
 
 from pydantic import BaseModel, TypeAdapter
 
+from redbroker.client.serializers import BOTH_NAMES
 from redbroker.schemas.declared import Declared
 from redbroker.schemas.named import Named, NamedFields, named
 
@@ -138,7 +139,7 @@ def _fits(rival: type, plain: Any, chosen: type) -> bool:
 
 
 def _validated(adapter: TypeAdapter[Any], plain: Any) -> Any:
-    return adapter.validator.validate_python(plain, strict=False, by_alias=True, by_name=True)
+    return adapter.validator.validate_python(plain, strict=False, **BOTH_NAMES)
 
 
 def _is_class(schema: dict[str, Any]) -> bool:

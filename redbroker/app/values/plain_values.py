@@ -11,11 +11,9 @@ from enum import Enum
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from pydantic import TypeAdapter
-
 from redbroker.app.values.class_names import ClassNames, with_names
 from redbroker.client.differences import difference
-from redbroker.client.serializers import has_structs, serializer_for
+from redbroker.client.serializers import BOTH_NAMES, adapter_for, has_structs, serializer_for
 from redbroker.schemas.declared import Declared
 from redbroker.schemas.named import Named, like, named
 from redbroker.streams.values.serdes import Serde
@@ -58,12 +56,12 @@ def converter_for(kind: Any) -> Converter:
             lambda value: _plain(msgspec.to_builtins(value, builtin_types=tuple(NOT_IN_JSON))),
             lambda plain: msgspec.convert(plain, kind),
         )
-    adapter: TypeAdapter[Any] = TypeAdapter(kind)
+    adapter = adapter_for(kind)
     dump, validate = adapter.serializer.to_python, adapter.validator.validate_python
     names = ClassNames(adapter)
     return Converter(
         lambda value: _plain(like(value, dump(value, by_alias=True, warnings=False, round_trip=True))),
-        lambda plain: like(plain, validate(plain, strict=False, by_alias=True, by_name=True)),
+        lambda plain: like(plain, validate(plain, strict=False, **BOTH_NAMES)),
         names.typed if names.has_classes else None,
         names.declared,
     )

@@ -1,0 +1,83 @@
+"""The two packages stay alike, and `redbroker-sdk` has what a service imports. `make thin` really installs it."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+import redbroker
+from redbroker.base.errors import install_fix
+from tests.support.programs import ROOT
+
+FULL, THIN = (tomllib.loads((ROOT / each / "pyproject.toml").read_text()) for each in (".", "sdk"))
+
+
+def test_the_two_packages_declare_the_same() -> None:
+    full, thin = FULL["project"], THIN["project"]
+    assert THIN["build-system"] == FULL["build-system"]
+    assert thin["version"] == redbroker.__version__
+    assert {key for key in thin if thin[key] != full[key]} == {
+        "name", "description", "dependencies", "optional-dependencies",
+    }  # fmt: skip
+    extras = thin["optional-dependencies"]
+    assert {*thin["dependencies"], *extras["test"], *extras["embedded"]} - {*full["dependencies"]} == {"h11>=0.14"}
+    assert extras["schemas"] == full["optional-dependencies"]["schemas"]
+
+
+def test_the_sdk_imports_only_what_the_thin_package_installs() -> None:
+    """Also inside functions. These modules work without the library, or name the command that installs it."""
+    optional = {
+        "base/logs.py": {"structlog"}, "engine/memory/server.py": {"fakeredis", "lupa"}, "wire/codecs.py": {"isal"},
+        "engine/quorum/__main__.py": {"uvloop"}, "engine/tier/bucket.py": {"obstore"}, "pytest_plugin.py": {"pytest"},
+        "security/principals.py": {"cryptography"}, "settings/pem.py": {"cryptography"},
+    }  # fmt: skip
+    names = {re.split("[>;]", each)[0].replace("-", "_") for each in THIN["project"]["dependencies"]}
+    known = {*names, "re2", "pydantic_core", "redbroker", *sys.stdlib_module_names, "annotationlib"}
+    known |= {"msgspec", "opentelemetry", "asgiref"}  # only if the program uses them
+    found = {}
+    for path in (ROOT / "redbroker").rglob("*.py"):
+        inside = path.relative_to(ROOT / "redbroker")
+        if inside.parts[0] not in ("broker", "cli", "console", "operations"):
+            lines = re.findall(
+                r"^ *(?:from (\w+)[\w.]* import |import (\w+)[\w.]*(?:$| as |  #))", path.read_text(), re.M
+            )
+            if others := {"".join(each) for each in lines} - known:
+                found[inside.as_posix()] = others
+    assert found == optional
+
+
+@pytest.mark.parametrize(
+    ("installed", "test", "schemas"),
+    [
+        ("redbroker_sdk", '"./sdk[test]"', '"./sdk[schemas]"'),
+        ("redbroker", ".", '".[schemas]"'),
+        ("redbroker redbroker_sdk", ".", '".[schemas]"'),
+    ],
+)
+def test_the_command_that_installs_fits_the_package(
+    installed: str, test: str, schemas: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in installed.split():
+        (tmp_path / f"{name}-0.7.0.dist-info").mkdir()
+    with monkeypatch.context() as patched:
+        patched.setattr(sys, "path", [*(each for each in sys.path if "-packages" not in each), str(tmp_path)])
+        found = [install_fix(each).split("`")[1].split()[-1] for each in ("test", "schemas", "tier")]
+    assert found == [test, schemas, '".[tier]"']
+
+
+def test_an_app_imports_only_what_it_uses() -> None:
+    program = """
+import sys
+from redbroker import RedBroker
+assert not {"redbroker.client.consumer.consumer", "redbroker.engine.groups.group_types"} & set(sys.modules)
+app = RedBroker("redis://127.0.0.1")
+assert not {"redbroker.admin", "redbroker.app.streams.runner", "prometheus_client"} & set(sys.modules)
+app.stream("clicks")
+assert "redbroker.app.streams.runner" in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)

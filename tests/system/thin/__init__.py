@@ -1,0 +1,1 @@
+"""Installs `redbroker-sdk` outside the clone, and uses it as a service does: `make thin`."""

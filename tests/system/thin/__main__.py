@@ -1,0 +1,109 @@
+"""Installs from a wheel and from a git URL, with this Python and the newest one. The URL names the last commit."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from tests.support.programs import ROOT
+from tests.support.servers import Server
+
+PACKAGES_MAX = 20
+SERVICE = str(Path(__file__).with_name("service.py"))
+IMPORTS = """
+import redbroker.blocking, redbroker.app.hosting.probes.routes, redbroker.app.hosting.probes.server
+import redbroker.admin.remote.connection, redbroker.wire._record_set
+from redbroker import *
+assert "site-packages" in redbroker.__file__
+"""
+TESTS = "def test_own(): ...\ndef test_fixture(redbroker_storage): ...\n"
+
+
+class Environment:
+    """A new virtual environment, in a folder of its own."""
+
+    def __init__(self, python: str, folder: Path) -> None:
+        self.folder = folder
+        subprocess.run(["uv", "venv", "--quiet", "--seed", "--python", python, folder / "venv"], check=True)
+
+    def run(self, program: str, *words: str, fails: bool = False) -> str:
+        own = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "REDBROKER_"))}
+        command = [self.folder / "venv/bin" / program, *words]
+        done = subprocess.run(command, cwd=self.folder, env=own, capture_output=True, text=True, timeout=900)
+        assert bool(done.returncode) == fails, f"{command}\n{done.stdout}{done.stderr}"
+        return done.stdout + done.stderr
+
+    def install(self, *words: str) -> None:
+        """With uv, which is several times faster than pip."""
+        subprocess.run(["uv", "pip", "install", "--quiet", "--python", "venv", *words], cwd=self.folder, check=True)
+
+    def wheel(self) -> str:
+        """Build an sdist, and a wheel from that."""
+        words = ["uv", "build", "--quiet", "--python", "venv", "--out-dir", "dist", str(ROOT / "sdk")]
+        subprocess.run(words, cwd=self.folder, check=True)
+        return str(next(self.folder.glob("dist/*.whl")))
+
+    def serves(self, storage: str) -> None:
+        assert "result 43\n" in (output := self.run("python", SERVICE, storage)), output
+
+    def lacks(self, target: str, *words: str) -> str:
+        output = self.run(*words, fails=True)
+        assert f"run `pip install {target}`" in output, output
+        return output
+
+
+def floors() -> list[str]:
+    project = tomllib.loads((ROOT / "sdk/pyproject.toml").read_text())["project"]
+    return [each.replace(">=", "==") for each in project["dependencies"]]
+
+
+def check_extras(service: Environment, wheel: str) -> None:
+    """Each missing part names its command. With the extras, the parts work."""
+    assert "Traceback" not in service.lacks(".", "redbroker", "worker")
+    service.lacks('"./sdk[test]"', "python", SERVICE, "test")
+    service.lacks('"./sdk[embedded]"', "python", SERVICE, "embedded:data")
+    service.lacks('"./sdk[schemas]"', "python", "-c", "import redbroker; redbroker.Avro({'type': 'int'})")
+    (service.folder / "test_service.py").write_text(TESTS)
+    service.install("pytest")
+    assert "1 passed, 1 error" in service.lacks('"./sdk[embedded]"', "pytest", "test_service.py")
+    service.install(f"{wheel}[test,embedded]")
+    service.serves("test")
+    service.serves("embedded:data")
+    service.run("pytest", "test_service.py")
+
+
+def check(python: str, url: str | None, storage: str) -> None:
+    """Without a URL, install a wheel: with this Python, beside the lowest version of each dependency."""
+    with tempfile.TemporaryDirectory() as folder:
+        service, lowest = Environment(python, Path(folder)), python == sys.executable and not url
+        if url:
+            service.run("pip", "install", "--no-compile", url)
+        else:
+            service.install(wheel := service.wheel(), *floors() * lowest)
+        packages = {each.name.partition("-")[0] for each in service.folder.glob("venv/lib/*/*/*.dist-info")}
+        packages -= {"pip", "setuptools", "wheel", "packaging"}  # of a new environment
+        assert "redbroker_sdk" in packages and len(packages) <= PACKAGES_MAX, packages
+        service.run("python", "-c", IMPORTS)
+        service.serves(storage)
+        if lowest:
+            check_extras(service, wheel)
+        print(service.run("python", "-V").strip(), f"from {url or 'a wheel'}: {len(packages)} packages", flush=True)
+
+
+def main() -> None:
+    newest = shutil.which(os.environ.get("NEWEST") or "python3.14")
+    if newest is None or not shutil.which("uv"):
+        sys.exit("uv or Python 3.14 was not found; fix: install them, or set the path: make NEWEST=/path/to/python3.14")
+    commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=ROOT, text=True).strip()
+    url = f"git+{ROOT.as_uri()}@{commit}#subdirectory=sdk"
+    with Server() as server, ThreadPoolExecutor() as pool:
+        list(pool.map(check, [sys.executable, newest] * 2, [None, None, url, url], [server.url] * 4))
+
+
+main()
