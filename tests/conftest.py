@@ -14,6 +14,7 @@ from gc import freeze
 from typing import Any
 
 import hypothesis
+import pydantic
 import pytest
 from xdist.scheduler import LoadFileScheduling
 
@@ -84,6 +85,17 @@ class ByFile(LoadFileScheduling):
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFile | None:
     config.option.loadscopereorder = False  # it would begin with the files that have most tests, and end with slow ones
     return ByFile(config, log) if config.option.dist == "loadfile" else None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Iterator[None]:
+    """`make lowest` has a pydantic with which types with aliases are rejected."""
+    try:
+        return (yield)
+    except TypeError as error:
+        if pydantic.VERSION.startswith("2.9.") and "an alias need pydantic 2.11" in str(error):
+            pytest.skip("aliases need a later pydantic")
+        raise
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -82,7 +82,7 @@ def application(console: Console) -> ASGIApp:
             KafkaError: _known_error, UsageError: _known_error, HTTPException: _http_error, MemoryError: _no_memory,
             Exception: _failure,
         },
-        middleware=[Middleware(Entrance, console.access)],
+        middleware=[Middleware(Entrance, access=console.access)],
     )  # fmt: skip
     app.state.console = console
     return SafeHeaders(Prefixed(app))  # outside, because Starlette handles unexpected errors after all middleware
