@@ -11,7 +11,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from redbroker.app.calls.supervisor import Supervisor
 from redbroker.app.calls.threads import keep_context
@@ -101,7 +101,7 @@ class Instance:
     @property
     def streams(self) -> StreamRunner | None:
         """That of the streams."""
-        return next((each for each in self.runners if isinstance(each, StreamRunner)), None)
+        return cast("StreamRunner", self.runners[-1]) if self._kept and self._declared.topology.nodes else None
 
     def forked(self) -> contextlib.AbstractAsyncContextManager[None]:
         """The template of child processes exists within this block. `start` enters it, too."""
