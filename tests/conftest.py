@@ -93,7 +93,7 @@ def pytest_runtest_call() -> Iterator[None]:
     try:
         return (yield)
     except TypeError as error:
-        if pydantic.VERSION.startswith("2.9.") and "an alias need pydantic 2.11" in str(error):
+        if pydantic.VERSION.startswith("2.10.") and "an alias need pydantic 2.11" in str(error):
             pytest.skip("aliases need a later pydantic")
         raise
 

@@ -26,7 +26,7 @@ from redbroker.streams.values.any_value import decode_value, without_ids
 from redbroker.streams.values.serdes import SchemaSerde, Serde
 from redbroker.streams.values.windowed_key import WindowedKey, windowed
 
-BOTH_NAMES: dict[str, Any] = {} if VERSION.startswith(("2.9.", "2.10.")) else {"by_alias": True, "by_name": True}
+BOTH_NAMES: dict[str, Any] = {} if VERSION.startswith("2.10.") else {"by_alias": True, "by_name": True}
 
 
 def adapter_for(kind: Any) -> TypeAdapter[Any]:
