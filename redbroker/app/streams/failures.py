@@ -12,10 +12,9 @@ from typing import TYPE_CHECKING
 
 from redbroker.app.retries import headers_after, history_of
 from redbroker.base.earlier_names import logger_name
-from redbroker.base.error_text import LoggedTracebacks, cause_of, line_of
+from redbroker.base.error_text import cause_of, line_of
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import record_name
-from redbroker.client.errors import BrokenBatchError
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.failures import DeadLetter, Failures
 from redbroker.streams.values.any_value import ANY, decode_value
@@ -64,7 +63,6 @@ class StreamFailures(Failures):
     def __init__(self, topology: Topology, application_id: str, clock: Clock, after_max_ms: int) -> None:
         self._topology, self._application_id = topology, application_id
         self._clock, self.after_max_ms = clock, after_max_ms
-        self._tracebacks = LoggedTracebacks()
         self.continues = any(each.on_failure != "raise" for each in topology.sources.values())
 
     def before(self, node: Node) -> dict[Node, Source | None]:
@@ -101,11 +99,10 @@ class StreamFailures(Failures):
             ) from error
         why = ". ".join([why, *getattr(error, "__notes__", ())])
         dlq = next((each.dlq for each in own or origins if each.on_failure == "dead-letter"), None)
-        shown = None if isinstance(error, BrokenBatchError) else self._tracebacks.new(error)
         if dlq is None:
-            log.warning("%s cannot be processed and is skipped: %s", name, why, exc_info=shown)
+            log.error("%s cannot be processed and is skipped: %s", name, why, exc_info=error)
             return None
-        log.warning("%s is now a dead letter (redbroker dlq list %s): %s", name, dlq, why, exc_info=shown)
+        log.error("%s is now a dead letter (redbroker dlq list %s): %s", name, dlq, why, exc_info=error)
         before = history_of(record if own else record._replace(headers=()))
         headers = headers_after(record, error, self._application_id, before=before._replace(attempts=0))
         return DeadLetter(dlq, headers, self._clock.now_ms())

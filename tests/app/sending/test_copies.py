@@ -88,7 +88,6 @@ async def test_each_record_that_a_consumer_skips_is_an_event(raised: list[str], 
     assert raised == ["KafkaError"] * 2
 
 
-@pytest.mark.xfail(raises=AssertionError, strict=True, reason="streams log their failures as warnings")
 @pytest.mark.parametrize("options", [{"dlq": "dead"}, {"on_failure": "skip"}], ids=str)
 async def test_each_record_that_a_stream_loses_is_an_event(raised: list[str], options: dict[str, Any]) -> None:
     app = RedBroker("embedded:", application_id="shop")
