@@ -97,7 +97,8 @@ async def change_queue(cluster: Cluster, queue: str, change: QueueChange, name: 
         cluster.caller.require_change(right, resource)
     outcome = await cluster.change_queue(queue, change, name)
     if outcome == "no queue":
-        raise await not_found(cluster, queue)
+        error = await not_found(cluster, queue)
+        raise UsageError(error.message) if change == "cancel" else error  # scripts know its exit code
     if outcome == "unknown":
         raise UsageError(
             f"queue {queue} has no schedule and no waiting job {quoted(name) or repr(name)}; it may have ended."

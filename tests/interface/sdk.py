@@ -26,7 +26,7 @@ PROTOCOLS = {
 INTERNAL = {
     "Admin": "async_class cancels_calls config",
     "AppTest": "app",
-    "Application": "is_sorted keep part_of starts",
+    "Application": "is_sorted keep operations orders part_of starts stored stored_as tables unused",
     "BatchRecord": "has_ended",
     "Connection": "api engine logs_risks",
     "Consumer": "async_class cancels_calls commits config membership",
@@ -37,7 +37,7 @@ INTERNAL = {
     "Job": "followed",
     "JobFunction": "__init__ queue signature",
     "KeyContext": "__init__ is_by_clock timer",
-    "Operation": "keep",
+    "Operation": "arguments code keep named place",
     "Producer": "async_class cancels_calls config sessions",
     "Queue": "app begin create keep_schedules options result_type schedules sender workers",
     "SentJob": "__init__",
@@ -49,8 +49,10 @@ INTERNAL = {
     "SubtopologyDescription": "keep",
     "Table": "__init__ readable stream_type view with_old",
     "TimeWindows": "closed end_ms layout open_ms starts",
-    "Topology": "add __init__ internal names new_name nodes origins sources stored subtopologies types uncertain",
-    "TypedTopic": "has_own_keys has_schemas is_untyped new_partitions schemas serdes state_serdes types value_type",
+    "Topology": "__init__ add internal move_topics names new_name nodes origins sources stored subtopologies types"
+    " uncertain",
+    "TypedTopic": "check_types has_own_keys has_schemas is_untyped new_partitions schemas serdes state_serdes types"
+    " value_type",
     "Work": "open results",
     "WorkLoop": "leave",
 }

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 Snapshot = dict[str, Any]
 TASKS_AT_ONCE = 500
 
+ONLY_FOR_DEPLOYS = {"named", "place", "code", "arguments"}
+
 
 async def snapshot(engine: Engine, application: Application) -> Snapshot:
     """The current state of an application. Its cost does not depend on the size of the stores."""
@@ -57,7 +59,9 @@ async def snapshot(engine: Engine, application: Application) -> Snapshot:
         **{event: _total(dropped, event) if is_known else None for event in DROPPED},
         "is_counted_from_start": is_whole,
         "missing_topics": sorted(name for name in used if engine.topics.get(name) is None),
-        "subtopologies": [part.model_dump() for part in application.parts],
+        "subtopologies": [
+            part.model_dump(exclude={"operations": {"__all__": ONLY_FOR_DEPLOYS}}) for part in application.parts
+        ],
         "tasks": tasks,
         "dropped": [
             {"operation": name, **{event: dropped[name, event] for event in DROPPED}}
