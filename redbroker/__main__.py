@@ -27,7 +27,10 @@ def main() -> NoReturn:
     from redbroker.base.errors import has_only_sdk, install_fix
 
     if has_only_sdk():
-        sys.exit(f"redbroker: redbroker-sdk has no commands, such as the worker and the console. fix: {install_fix()}")
+        sys.exit(
+            "redbroker: redbroker-sdk has no commands, such as the worker and the console. fix: in another virtual"
+            f" environment, {install_fix()}"
+        )
     from redbroker.cli import main as run
 
     try:

@@ -153,6 +153,7 @@ class RecordProcessor:
         elif subscription.dlq is not None:
             await self._send_to_dlq(record, error)
         else:
+            log.warning("%s has failed for the last time, so its subscription stops at it.", self._name(record))
             raise error
 
     async def _undecodable(self, record: ConsumerRecord, error: Exception) -> None:

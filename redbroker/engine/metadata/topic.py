@@ -138,6 +138,7 @@ def check_topic_argument(argument: str, name: object) -> None:
     """Raise TypeError or INVALID_TOPIC_EXCEPTION if an argument of the SDK is not the name of a topic."""
     if not isinstance(name, str):
         example = own if isinstance(own := getattr(name, "name", None), str) else "orders"
+        example = "NAME.dlq" if argument == "dlq" and isinstance(name, bool) else example
         raise TypeError(
             f"{argument} is an object of {type(name).__name__}, but it must be the name of a topic. Fix:"
             f' {argument}="{example}"'
