@@ -256,7 +256,7 @@ class AppTest:
         """
         end_s, checks = time.monotonic() + step_s, 0
         with contextlib.suppress(TimeoutError):
-            async with timeout(STEP_S):
+            async with timeout(SETTLE_S):
                 while not await self._all_done():
                     checks += 1
                     if checks >= CHECKS_MIN and time.monotonic() >= end_s:

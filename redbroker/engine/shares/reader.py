@@ -375,6 +375,7 @@ class ShareReader:
         source.free = source.share.free_counter
         end = new.end_with(most) if whole else new.end
         source.wanted += most
+        now_s = self._now_s()  # the reply's times count from here: a test's clock can jump before it arrives
         try:
             found = await source.share.acquire(
                 self._member, limits, end=end, most=most, whole=whole, new_first=self.new_first
@@ -385,7 +386,7 @@ class ShareReader:
             source.acquired.clear()
         if found.leader_epoch != new.leader_epoch:
             new = NOTHING  # records may have been lost, and others may have their offsets
-        source.due_s = now_s = self._now_s()
+        source.due_s = now_s
         source.append_s = (
             max(source.retry_s, now_s + found.delayed_ms / 1000) if found.delayed_ms >= 0 else float("inf")
         )

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -13,10 +14,12 @@ import pytest
 from redbroker.app.app import RedBroker
 from redbroker.app.calls.context import Context
 from redbroker.app.retries import Retry
+from redbroker.app.testing import app_test
 from redbroker.base.errors import KafkaError
 from redbroker.client.connection import Connection
 from redbroker.client.errors import DeserializationError, SerializationError
 from redbroker.engine.memory.server import MemoryServer
+from redbroker.engine.shares.shares import SharePartition
 from redbroker.schemas.avro import Avro
 
 
@@ -375,3 +378,38 @@ def test_two_apps_share_a_test_without_async() -> None:
         shop.test(RedBroker("embedded:", key_prefix="other"))
     with pytest.raises(TypeError, match="start="):
         shop.test(datetime.now(UTC))  # type: ignore[arg-type]
+
+
+async def test_a_job_runs_if_the_clock_moves_during_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    app, acquire, calls = RedBroker(), SharePartition.acquire, mock.Mock(side_effect=[ValueError, None])
+    moved = asyncio.Event()
+    app.queue("work", value=int, partitions=1).worker(lambda value: calls())
+
+    async def late(share: SharePartition, *args: Any, **kwargs: Any) -> Any:
+        found = await acquire(share, *args, **kwargs)
+        if kwargs["most"] and not found.ranges and 0 < found.wait_ms < 5000:
+            t._move_clock(t.clock.now_ms() + found.wait_ms)
+            moved.set()
+        return found
+
+    monkeypatch.setattr(SharePartition, "acquire", late)
+    async with app.test() as t:
+        await t.send("work", 1)
+        await moved.wait()
+        await t.settle()
+    assert calls.call_count == 2
+
+
+async def test_a_machine_that_stalls_skips_no_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(app_test, "STEP_S", 0)
+    app, times = RedBroker(), list[int]()
+
+    @app.queue("work", value=int, retry=Retry(attempts=3)).worker
+    async def fail(value: int) -> None:
+        times.append(t.clock.now_ms())
+        raise ValueError
+
+    async with app.test() as t:
+        await t.send("work", 1)
+        await t.advance(10)
+    assert [each - times[0] for each in times] == [0, 1000, 3000]
