@@ -32,6 +32,8 @@ END_S = 5.0
 KILL_S = 4.0
 LAST_MESSAGE_S = 0.5
 """How long the app reads after the end of a child, if a daemon keeps the socket open."""
+LAST_LOGS_S = 3.0
+"""How much longer it waits for slow log handlers."""
 
 
 class ProcessDiedError(RuntimeError):
@@ -43,7 +45,7 @@ class Child:
 
     def __init__(self, template: Template) -> None:
         self.pid = 0
-        self._is_idle = self._has_ended = False
+        self._is_idle = self._has_ended = self._is_logging = False
         self._template, self._context = template, contextvars.copy_context()
         self._writer: asyncio.StreamWriter | None = None
         self._answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
@@ -156,6 +158,8 @@ class Child:
         code = await _number(status)
         self._has_ended = True
         await asyncio.wait([reading], timeout=LAST_MESSAGE_S)
+        if self._is_logging and not (await asyncio.wait([reading], timeout=LAST_LOGS_S))[0] and self._is_logging:
+            log.error("The last log lines of child process %d may be lost: a log handler is too slow.", pid)
         if self._is_idle:
             log.warning("Child process %d %s. It had no job.", pid, ending_of(code))
         return ProcessDiedError(f"The process of the job ({pid}) {ending_of(code)}.")
@@ -163,7 +167,9 @@ class Child:
     async def _read(self, calls: asyncio.StreamReader) -> None:
         while (message := await receive(calls)) is not None:
             if message[0] == "log":  # a handler may block, and may look for the span of the call
+                self._is_logging = True
                 await asyncio.to_thread(self._context.run, write, self._template.log_handlers[message[1]], *message[2:])
+                self._is_logging = False
             elif message[0] != "progress":
                 self._answer.set_result(message)
             elif self._reported is not None:

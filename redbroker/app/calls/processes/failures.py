@@ -56,7 +56,7 @@ def describe(error: BaseException, causes: int = CAUSES_MAX) -> Failure:
     members = error.exceptions if causes and isinstance(error, BaseExceptionGroup) else ()
     return Failure(
         tuple(_name_of(each) for each in type(error).__mro__ if issubclass(each, BaseException)),
-        _text_of(error)[:BYTES_MAX],
+        text_of(error)[:BYTES_MAX],
         pickled if pickled and len(pickled) <= BYTES_MAX else None,
         attributes,
         frames[-FRAMES_MAX:],
@@ -97,9 +97,9 @@ def _name_of(kind: type) -> ClassName:
     return ClassName(kind.__module__, kind.__qualname__, id(kind))
 
 
-def _text_of(error: BaseException) -> str:
+def text_of(value: object) -> str:
     try:
-        return str(error)
+        return str(value)
     except Exception as wrong:
         return f"its text cannot be made ({type(wrong).__name__})"
 
@@ -115,7 +115,7 @@ def _unpickled(failure: Failure) -> BaseException | None:
     """The exception itself, if pickle keeps its class and text."""
     with contextlib.suppress(Exception):
         error: BaseException = _Unpickler(io.BytesIO(failure.pickled or b"")).load()
-        if _name_of(type(error))[:2] == failure.classes[0][:2] and _text_of(error) == failure.text:
+        if _name_of(type(error))[:2] == failure.classes[0][:2] and text_of(error) == failure.text:
             return error
     return None
 

@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import logging
 import logging.handlers
+import os
 import queue
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from redbroker.app.calls.processes import child
 from tests.support.children import children
 
 log = logging.getLogger("shop")
+tenant = ContextVar("tenant", default="none")
 
 
 def work(report: Any) -> None:
@@ -58,3 +64,47 @@ async def test_long_records_of_several_threads_stay_whole(monkeypatch: pytest.Mo
     async with children(chatter) as c:
         await c.run(chatter)
     assert sorted(int(each.msg.split()[0]) for each in kept.buffer) == list(range(12))
+
+
+async def test_a_formatter_has_the_objects_and_the_context(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class WithTenant(logging.Formatter):
+        def format(self, record: logging.LogRecord) -> str:
+            return f"{tenant.get()} {super().format(record)}"
+
+    class WithoutText:
+        def __str__(self) -> str:
+            raise ValueError
+
+    def pay(report: Any) -> None:
+        tenant.set("acme")
+        circle = list[Any]()
+        circle += [circle] * 20
+        log.warning("paid", extra={"amount": Decimal("1.5"), "circle": circle, "row": WithoutText()})
+
+    handler = logging.handlers.RotatingFileHandler(tmp_path / "log")
+    handler.setFormatter(WithTenant("%(message)s %(amount).2f"))
+    monkeypatch.setattr(log, "handlers", [handler])
+    async with children(pay) as c:
+        await c.run(pay)
+    log.warning("later", extra={"amount": 2})
+    handler.close()
+    assert (tmp_path / "log").read_text() == "acme paid 1.50\nnone later 2.00\n"
+
+
+async def test_a_slow_handler_gets_the_last_lines_of_a_child_that_dies(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Slow(logging.handlers.BufferingHandler):
+        def emit(self, record: logging.LogRecord) -> None:
+            time.sleep(0.02)
+            super().emit(record)
+
+    def die(report: Any) -> None:
+        for number in range(10):
+            log.warning("%d", number)
+        os._exit(3)
+
+    monkeypatch.setattr(child, "LAST_MESSAGE_S", 0.05)
+    monkeypatch.setattr(log, "handlers", [kept := Slow(100)])
+    async with children(die) as c:
+        with pytest.raises(child.ProcessDiedError):
+            await c.run(die)
+    assert len(kept.buffer) == 10
