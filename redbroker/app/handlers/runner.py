@@ -58,14 +58,15 @@ class SubscriptionRunner(Runner, RebalanceListener):
 
     settings     of the consumer, from the app; those of the subscription take precedence
     exclusive    shared by the subscriptions of an app: held for a record that earlier members did not finish
+    starts       shared with its restarts: where a group begins that could not commit that at its failure
     """
 
     def __init__(
         self, subscription: Subscription, instance: Running, sender: Sender, settings: Mapping[str, Any],
-        exclusive: asyncio.Lock, hooks: Sequence[Hook],
+        exclusive: asyncio.Lock, hooks: Sequence[Hook], starts: dict[TopicPartition, int],
     ) -> None:  # fmt: skip
         connection, producer, clock = instance.connection, instance.producer, sender.clock
-        self.subscription, self._connection, self._clock = subscription, connection, clock
+        self.subscription, self._connection, self._clock, self._starts = subscription, connection, clock, starts
         if wrong := subscription.check_handler():
             log.error("Group %r of %s: %s", subscription.group, subscription.topic.name, wrong)
         self.postponed: dict[TopicPartition, asyncio.Task[None]] = {}
@@ -182,6 +183,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             unread = {each: self.consumer.polled_to(each) for each in self.consumer.assignment()}
             unread |= {TopicPartition(each.topic, each.partition): each.offset for each in reversed(self._polled)}
             offsets = self.commits.starts(unread) | offsets  # without a commit, the next member would skip records
+            self._starts |= offsets
         with contextlib.suppress(KafkaError, TimeoutError):
             await self.commits.commit(offsets, LAST_COMMIT_MS, closing=self.consumer.assignment())
             async with timeout(LAST_COMMIT_MS / 1000):
@@ -303,6 +305,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
     async def on_assigned(self, partitions: Iterable[TopicPartition]) -> None:
         """Read retry topics from their start, even if `auto_offset_reset` is `latest`: no retry may be skipped."""
         self.commits.forget(partitions)
+        for each in self._starts.keys() & partitions:
+            self.consumer.default_to_offset(each, self._starts[each])
         retry_partitions = [each for each in partitions if each.topic != self.subscription.topic.name]
         if retry_partitions:
             self.consumer.default_to_beginning(*retry_partitions)

@@ -201,7 +201,7 @@ class Instance:
             declared.topics[topic.name].check_types()
         shared = settings, exclusive, declared.hooks.handler
         makers: list[Callable[[], Runner]] = [
-            *(partial(SubscriptionRunner, each, self, sender, *shared) for each in declared.subscriptions),
+            *(partial(SubscriptionRunner, each, self, sender, *shared, {}) for each in declared.subscriptions),
             *(partial(QueueRunner, *each, self, sender, declared.hooks.job, self._processes) for each in self._workers),
         ]
         if declared.topology.nodes:

@@ -256,6 +256,11 @@ class Consumer:
         for state in self._assignment.get(partitions):
             state.from_beginning = True
 
+    def default_to_offset(self, partition: TopicPartition, offset: int) -> None:
+        """If it has no committed offset, read it from this one, whatever `auto_offset_reset` is."""
+        for state in self._assignment.get([partition]):
+            state.start = offset
+
     # --- records -------------------------------------------------------------------------------------------------
 
     def __aiter__(self) -> Consumer:

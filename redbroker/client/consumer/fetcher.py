@@ -132,6 +132,8 @@ class Fetcher:
             await self._check_truncation(state)
         elif state.from_beginning:
             await self._seek_to(state, EARLIEST)
+        elif state.start >= 0:
+            state.seek(state.start, -1)
         else:
             await self._apply_reset_policy(state, "there is no committed offset")
 

@@ -49,7 +49,8 @@ class PartitionState:
     __slots__ = (
         "batches", "buffered_bytes", "committed", "done", "end_offset", "error", "fetch_offset", "from_beginning",
         "leader_epoch", "log_start_offset", "partition", "paused", "position", "progress_s", "read_version",
-        "rebalancing", "record_epoch", "reset_time_ms", "reset_to", "retry_s", "set_aside", "topic", "version",
+        "rebalancing", "record_epoch", "reset_time_ms", "reset_to", "retry_s", "set_aside", "start", "topic",
+        "version",
     )  # fmt: skip
 
     def __init__(self, partition: TopicPartition, topic: Topic | None) -> None:
@@ -66,6 +67,7 @@ class PartitionState:
         self.paused = False  # by the caller
         self.rebalancing = False  # being assigned or revoked
         self.from_beginning = False  # without a committed offset, overrides `auto_offset_reset`
+        self.start = UNKNOWN  # the same with an offset
         self.reset_to: int | None = None  # EARLIEST, LATEST or DEFAULT
         self.reset_time_ms: int | None = None
         self.error: KafkaError | None = None  # raised when the caller polls this partition

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import threading
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from redbroker.app.hosting import restarts
 from redbroker.app.jobs.reporter import Reporter
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
+from redbroker.client.consumer.consumer import Consumer
 from tests.support.apps import instance_of
 from tests.support.reading import committed
 from tests.support.waiting import until
@@ -61,7 +63,12 @@ async def test_it_continues_with_the_record_that_failed_and_is_unhealthy_until_t
 
 
 @pytest.mark.virtual_time
-async def test_a_group_that_begins_at_the_end_skips_nothing_after_a_failure(connection: Connection) -> None:
+@pytest.mark.parametrize("can_commit", [True, False])
+async def test_a_group_that_begins_at_the_end_skips_nothing_after_a_failure(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch, can_commit: bool
+) -> None:
+    if not can_commit:
+        monkeypatch.setattr(Consumer, "commit", mock.AsyncMock())  # nothing is stored
     app, seen = RedBroker(connection), list[str]()
     words = app.topic("words", value=str, partitions=2)
 
