@@ -8,6 +8,7 @@ A test that wants to break a server starts its own, from tests/support/servers.p
 from __future__ import annotations
 
 import gc
+import logging
 import signal
 from collections.abc import Iterator
 from gc import freeze
@@ -116,6 +117,12 @@ def own_data_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_DATA_HOME", str(tmp_path_factory.mktemp("data")))
         yield
+
+
+@pytest.fixture(autouse=True)
+def default_log_level() -> None:
+    """Commands set the level of their process. What a later test finds in its log must not depend on that."""
+    logging.getLogger().setLevel(logging.WARNING)
 
 
 @pytest.fixture
