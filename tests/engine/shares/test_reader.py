@@ -269,7 +269,7 @@ async def test_an_acknowledgement_applies_to_the_records_that_the_member_still_h
     assert len(await ann.read()) == 10
     await ann.say("release", 2)
     await ann.say("release", 5, 6)
-    assert await ben.read() == [2, 5, 6]
+    assert await ben.next() == [2, 5, 6]  # in a cluster, the announcement can come after the reply
     share, limits = engine.shares.of(topic, 0, GROUP), ShareLimits.of(ann.settings)
     said = [Acknowledgement("accept", 0, 7), Acknowledgement("accept", 9, 9)]
     assert await share.acknowledge("ann", limits, said, strict=True) == [0]
