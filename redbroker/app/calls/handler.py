@@ -210,6 +210,8 @@ class Handler:
 
     def _too_late(self, cancelled: BaseException | None) -> TimeoutError:
         """The error after `timeout_s`. The traceback of the cancellation shows where the function was."""
+        while isinstance(cancelled, TimeoutError):  # since Python 3.13, asyncio puts one of its own before it
+            cancelled = cancelled.__context__
         late = TimeoutError(f"{self.name} took longer than timeout_s ({self._timeout_s}).")
         return late.with_traceback(None if cancelled is None else cancelled.__traceback__)
 
