@@ -312,6 +312,7 @@ class Consumer(Blocking):
     assignment = from_sync(AsyncConsumer.assignment)
     pause = from_sync(AsyncConsumer.pause)
     default_to_beginning = from_sync(AsyncConsumer.default_to_beginning)
+    default_to_offset = from_sync(AsyncConsumer.default_to_offset)
     resume = from_sync(AsyncConsumer.resume)
     position = from_async(AsyncConsumer.position)
     polled_to = from_sync(AsyncConsumer.polled_to)

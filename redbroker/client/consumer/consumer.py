@@ -67,6 +67,7 @@ class Consumer:
             consumer.pause(first)  # polls return none of its records …
             consumer.resume(first)  # … until here
             consumer.default_to_beginning(first)  # without a committed offset; for a listener's on_assigned
+            consumer.default_to_offset(first, 0)  # the same with any offset
             print(consumer.health().lag_s, consumer.skipped())
             await consumer.unsubscribe()
 
