@@ -228,6 +228,7 @@ async def test_a_scrape_returns_the_last_known_metrics_while_redis_hangs(
 
 
 @pytest.mark.system
+@pytest.mark.real_time("a scrape takes several times as long on a busy machine")
 async def test_a_thousand_partitions_and_a_hundred_groups_are_scraped_in_time(valkey: Server) -> None:
     async with workers(valkey.url, 1) as served:
         engine = served[0].engine
