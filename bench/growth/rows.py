@@ -357,7 +357,6 @@ async def find_time(stage: Stage) -> None:
 
 PRODUCE, FETCH = Row("produce a record", produce), Row("fetch a record", fetch)
 COMMIT, JOIN = Row("commit an offset", commit), Row("join and leave a group", join_and_leave)
-ONE_VALUE = "[they are one value in Redis](streams.md#memory)"
 
 THINGS = {
     "topics": Thing("topics", 500, add_topics, {
@@ -410,8 +409,8 @@ THINGS = {
     }),
     "records": Thing("records of a key", 2_000, partial(add_records, ["session", "join", "history"], lambda _: b"0"), {
         "session": Row("count a record in a session", partial(process, "session")),
-        "join": Row("keep one for a join of streams", partial(process, "join"), TIMES, ONE_VALUE),
-        "history": Row("keep one in the history of a table", partial(process, "history"), TIMES, ONE_VALUE),
+        "join": Row("keep one for a join of streams", partial(process, "join")),
+        "history": Row("keep one in the history of a table", partial(process, "history")),
     }),
     "acls": Thing("ACLs", 2_000, add_acls, {
         "produce": PRODUCE,
