@@ -80,6 +80,8 @@ AT_ONCE_MAX = 10
 FINISH_S = 2.0
 """How long other requests wait for missing markers."""
 STORE_S = 0.1
+ADDED_S = 1.0
+"""For how long the cache shows that a transaction has a group. Groups can forget that a transaction has ended."""
 FORGOTTEN_MS = 1_000
 """How long Redis keeps a transactional id that is not used again."""
 CLOSE_S = 1.0
@@ -114,7 +116,7 @@ class CachedTransaction:
     `finishing` writes the markers. `shared`: another process has changed it since it was last complete.
     """
 
-    __slots__ = ("finishing", "key", "lock", "name", "shared", "transaction", "version")
+    __slots__ = ("finishing", "key", "lock", "name", "shared", "stored_s", "transaction", "version")
 
     def __init__(self, name: str, key: bytes) -> None:
         self.name, self.key = name, key
@@ -122,6 +124,7 @@ class CachedTransaction:
         self.transaction: Transaction | None = None
         self.finishing: asyncio.Task[None] | None = None
         self.shared = False
+        self.stored_s = float("-inf")  # when this process began its last change
         self.lock = asyncio.Lock()
 
 
@@ -190,6 +193,13 @@ class Transactions:
         if all((topic.hex.decode(), number) in known.partitions for topic, number in partitions):
             return known.number
         return None
+
+    def just_added(self, name: str, producer: ProducerEpoch, group: str) -> int | None:
+        """The same for a group, if this process has just stored the transaction."""
+        cached = self._cache.get(name)
+        if cached is None or cached.transaction is None or self._loop.time() - cached.stored_s > ADDED_S:
+            return None
+        return self.open_number(name, producer, ()) if cached.version and group in cached.transaction.groups else None
 
     async def add(
         self,
@@ -384,6 +394,7 @@ class Transactions:
         held = expiration_ms and self._expiry.holds(cached.key, expiration_ms)
         words = (cached.version, token, orjson.dumps(transaction.to_json()), expiration_ms, held)
         cached.version = None  # unknown if this fails or is cancelled
+        cached.stored_s = self._loop.time()
         self._completed.discard(cached)
         if marks:
             swap = self._storage.run(script("swap_transaction"), keys, words)

@@ -71,20 +71,26 @@ class TransactionalWrites:
 
         Errors as `PendingOffsets.commit` and `Transactions.add`.
         """
-        if number is None:
-            number = await self._transactions.add(name, producer, groups=[group], new=add)
         commit = partial(
-            self._pending_offsets.commit, group, commits, producer.id, name, number, member_id=member_id, epoch=epoch,
+            self._pending_offsets.commit, group, commits, producer.id, name, member_id=member_id, epoch=epoch,
             instance_id=instance_id,
         )  # fmt: skip
+        if number is None and (known := self._transactions.just_added(name, producer, group)) is not None:
+            try:
+                return await commit(known)
+            except KafkaError as error:  # the number can be outdated, and errors of the transaction come first
+                if error.retriable and error.code not in OUTDATED:
+                    raise
+        if number is None:
+            number = await self._transactions.add(name, producer, groups=[group], new=add)
         try:
             try:
-                return await commit()
+                return await commit(number)
             except KafkaError as error:
                 if error.code is not ErrorCode.CONCURRENT_TRANSACTIONS:
                     raise
                 await self._abandoned.end_offsets(group)
-                return await commit()
+                return await commit(number)
         except KafkaError as error:
             if error.code is ErrorCode.INVALID_TXN_STATE:  # it has just ended: raise PRODUCER_FENCED if that is why
                 await self._transactions.add(name, producer, groups=[group], new=False)

@@ -11,6 +11,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.groups.pending_offsets import PendingOffsets
+from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import Append, Appended
 from tests.support.engines import engine_on
 from tests.support.errors import code_of, error_of
@@ -62,3 +63,28 @@ async def test_a_producer_that_is_fenced_while_it_commits_offsets_learns_that_it
 
     monkeypatch.setattr(PendingOffsets, "commit", late)
     assert await error_of(producer.commit_offset("g", Commit("orders", 0, 1))) is ErrorCode.PRODUCER_FENCED
+
+
+@pytest.mark.parametrize("meanwhile", ["next transaction", "forgotten", "no transaction", "fenced"])
+async def test_offsets_never_join_the_transaction_that_a_worker_remembers(
+    valkey: Server, meanwhile: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("redbroker.engine.transactions.transactions.ADDED_S", 0 if meanwhile == "forgotten" else 600)
+    async with engine_on(valkey) as old, engine_on(valkey) as new:
+        await old.topics.create("orders", 1, {})
+        producer = await old.transactions.init_producer("shop", 60_000)
+        await old.transactions.add("shop", producer, groups=["g"])
+        await new.transactions.end("shop", producer, commit=False, bumps=False)
+        commit = old.transactional_writes.commit_offsets("shop", producer, "g", [Commit("orders", 0, 7)], add=False)
+        if meanwhile == "fenced":
+            await new.transactions.init_producer("shop", 60_000)
+            assert await error_of(commit) is ErrorCode.PRODUCER_FENCED
+        elif meanwhile == "no transaction":
+            assert await error_of(commit) is ErrorCode.INVALID_TXN_STATE
+        else:
+            await new.transactions.add("shop", producer, groups=["g"])
+            if meanwhile == "forgotten":
+                assert valkey.command("DEL", GroupKeys("rb", "g").offset_transactions)
+            assert await commit == [None]
+            await new.transactions.end("shop", producer, commit=True, bumps=False)
+            assert valkey.command("HLEN", GroupKeys("rb", "g").offsets) == 1
