@@ -5,6 +5,7 @@ needs no lock and misses nothing:
 
     partition   <log end offset> <bytes ever appended>   after each append (`keys.tail`)
     group       <phase> <version>                        after each change that concerns other members (`keys.wake`)
+    job         <result> <time>                          after it has ended (`lua/store_result.lua`)
 
     Log.read -> written 900          Announcements.wait({channel: 900}, missing 100)  ->  True at "… 1000"
 
@@ -24,7 +25,8 @@ caller then reads again and, until its own deadline, waits again.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
 
 RETAINED_S = 1.0
 """A new waiter counts the last announcement if it is at most this old: the announcement may have arrived during the
@@ -72,12 +74,23 @@ class WaitingTask(Waiter):
 class Channel:
     """One channel: its waiters and listeners, and the last announcement with its time."""
 
-    __slots__ = ("announced_s", "confirmed", "counter", "end", "idle_since_s", "listeners", "name", "waiters")
+    __slots__ = (
+        "announced_s",
+        "confirmed",
+        "counter",
+        "end",
+        "idle_since_s",
+        "listeners",
+        "name",
+        "readers",
+        "waiters",
+    )
 
     def __init__(self, name: bytes) -> None:
         self.name = name
         self.waiters: set[Waiter] = set()
         self.listeners: list[Callable[[bytes], None]] = []
+        self.readers: tuple[Callable[[bytes], None], ...] = ()
         self.confirmed = 0  # the number of the active subscription; 0: there is none
         self.counter = 0
         self.end = -1  # the log end offset as last announced; groups have none
@@ -138,6 +151,16 @@ class Announcements:
     def watch(self, channel: bytes) -> None:
         """Subscribe to a channel, so that `counter` notices announcements before the first `wait`."""
         self._channel(channel)
+
+    @contextlib.contextmanager
+    def reading(self, channel: bytes, reader: Callable[[bytes], None]) -> Iterator[None]:
+        """Watch a channel. In this block, `reader` gets the text before each counter; some may be missing."""
+        known = self._channel(channel)
+        known.readers += (reader,)
+        try:
+            yield
+        finally:
+            known.readers = tuple(each for each in known.readers if each is not reader)
 
     def awaited(self, channel: bytes) -> bool:
         """Whether any call waits on this channel now."""
@@ -215,6 +238,8 @@ class Announcements:
                 if not int(counter) and known.confirmed:  # it is deleted; if it was empty, no counter shows that
                     self._begin(known)  # readers must not use the state that they have read before
                     known.wake_all()
+                for reader in known.readers:
+                    reader(text)
                 if not self.gate(channel, end, int(counter)):
                     self._announced(known, end, int(counter))
         for callback in known.listeners:

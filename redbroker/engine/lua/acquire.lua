@@ -17,7 +17,9 @@
 --
 -- If the group is new here, it begins at `begin`. If that is -1, nothing is acquired and `next` is -1.
 --
--- The records that the caller has read before are the same if the log still has their `leader_epoch`.
+-- The records that the caller has read before are the same if the log still has their `leader_epoch`. With an
+-- `announced_epoch`, it has not read them yet: `limit` is from an announcement. Then it gets new records only in this
+-- leader epoch, and if no transaction is open, because otherwise it may be unable to read them.
 --
 -- `next` is the first offset that was never acquired. `wait_ms` is the time until another record is due again, or -1.
 -- It is only known if fewer than `most` were acquired, or if `most` is 0. `delayed_ms` is the time until a record in
@@ -25,15 +27,16 @@
 -- `expired`, owner. `expired` is 1 if the lock of the last attempt has ended, because the member died or was too slow.
 --
 -- KEYS     state shares held due delayed cancelled
--- ARGV     topic_id group owner begin:int limit:int most:int whole:int new_first:int
+-- ARGV     topic_id group owner begin:int limit:int most:int whole:int new_first:int announced_epoch:int
 -- ARGV     lock_ms:int attempts_max:int in_flight_max:int dead_letters:int one_by_one:int alone_from:int
 -- RETURNS  leader_epoch next wait_ms delayed_ms range...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock share_ranges delayed allow_when_full
 
-local id, local_start, first_offset, log_end, epoch =
-  unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'next', 'epoch'))
+local id, local_start, first_offset, log_end, epoch, stable =
+  unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'next', 'epoch', 'stable'))
 if id ~= topic_id then return wrong_topic(id) end
+if announced_epoch >= 0 and (stable or announced_epoch ~= tonumber(epoch)) then limit = 0 end
 local log_start = tonumber(first_offset or local_start)
 log_end = tonumber(log_end)
 local old_next, in_flight, more = share_of(shares, group)

@@ -3,6 +3,9 @@
 -- If Redis is full, a small result is stored, so that its job can be acknowledged. Large ones could use all the memory.
 -- An error does not replace a success: an attempt that has lost its lock can end after the next one.
 --
+-- A small success is the text of its announcement, which saves a round trip. A space would end this text, so the byte 1
+-- stands for it.
+--
 -- KEYS     result
 -- ARGV     value ttl_ms:int cancelled:int held:int
 -- RETURNS  done
@@ -14,5 +17,6 @@ if #value <= 4096 then allow_when_full(result) end
 redis.call('HSET', result, 'value', value)
 if cancelled == 1 then redis.call('HSET', result, 'cancel', 1) end
 expire(result, ttl_ms, held)
-announce_free(result)
+local is_sent = #value <= 4096 and string.sub(value, 1, 1) == '=' and not string.find(value, '\1', 1, true)
+announce_free(result, is_sent and string.gsub(value, ' ', '\1'))
 return 1

@@ -4,8 +4,9 @@
                      ─► SharePartition.acquire    which of them, and of older ones, this member gets
                      ─► Log.read                  these older ones
 
-Records are read first, so that the member never locks more than it receives. While nothing is due, a read needs no
-request to Redis: `wait` ends with an announcement, or when a lock ends.
+Records are read first, so that the member never locks more than it receives. Only if an announcement shows that they
+are small, both calls share a round trip. While nothing is due, a read needs no request to Redis: `wait` ends with an
+announcement, or when a lock ends.
 
 All members in a process share what it knows of a partition (`Source`). If one record arrives and several members wait,
 only one of them asks for it. Other processes ask for it, too. A process that comes too late again and again waits a
@@ -140,7 +141,7 @@ class Source:
 
     __slots__ = (
         "__weakref__", "acquired", "append_s", "due_s", "end", "free", "last", "misses", "new", "next_offset",
-        "retry_s", "share", "wanted",
+        "retry_s", "share", "tail", "wanted",
     )  # fmt: skip
 
     def __init__(self, share: SharePartition) -> None:
@@ -150,6 +151,7 @@ class Source:
         self.append_s = float("inf")  # when a record that waits for its time must be appended, if that is soon
         self.retry_s = 0.0  # not earlier, because it has just failed
         self.free = 0  # the counter of the channel `free` before the last `acquire`
+        self.tail = 0  # the same of the channel `tail`
         self.new = NOTHING  # the records from `next_offset` on, as far as they were read
         self.last: tuple[Read, ReadResult] | None = None  # the last read from `next_offset` on
         self.end = 0  # where the records end that members can read
@@ -221,7 +223,8 @@ class ShareReader:
         results = dict[Source, Delivery | KafkaError]()
         await self._each([each for each in sources if each.next_offset < 0], results, lambda each: self._begin(each))
         await self._each([each for each in sources if each.append_s <= self._now_s()], results, self._append_due)
-        await self._read_new([each for each in sources if each not in results], results, max_bytes, committed)
+        unread = [each for each in sources if each not in results and not (max_records and self._has_few_new(each))]
+        await self._read_new(unread, results, max_bytes, committed)
         due = [each for each in sources if each not in results and self._is_due(each)]
         for some in portions(due, max_records) if max_records > 0 else ():
             acquire = partial(
@@ -376,7 +379,24 @@ class ShareReader:
 
     def _is_due(self, source: Source) -> bool:
         """Whether the partition may have records for the member."""
-        return source.left > 0 or source.share.free_counter > source.free or self._now_s() >= source.due_s
+        is_free = source.share.free_counter > source.free or self._now_s() >= source.due_s
+        return is_free or source.left > 0 or self._new_bytes(source) > 0
+
+    def _new_bytes(self, source: Source) -> int:
+        """How many bytes were announced since the last read, if all records before them are acquired."""
+        if source.last is None or source.last[1].high_watermark > source.next_offset:
+            return 0
+        announcements, tail = self._shares.announcements, source.share.partition.keys.tail
+        counter = announcements.counter(tail)
+        return 0 if counter == source.tail else max(0, counter - source.last[1].written)
+
+    def _has_few_new(self, source: Source, max_bytes: int = SMALL_BYTES) -> bool:
+        """Whether one read returns all the announced records, so that they can be acquired meanwhile."""
+        return 0 < self._new_bytes(source) <= min(max_bytes, SMALL_BYTES) and self._announced(source) > 0
+
+    def _announced(self, source: Source) -> int:
+        """How many announced records no member has acquired, as far as this process knows."""
+        return self._shares.announcements.end(source.share.partition.keys.tail) - source.next_offset
 
     async def _acquire(
         self, source: Source, limits: ShareLimits, most: int, max_bytes: int, whole: bool, committed: bool
@@ -386,20 +406,27 @@ class ShareReader:
             await source.acquired.wait()
             if not self._is_due(source):
                 return None
-        if source.left and not source.new.batches:  # another member has used them
-            failed: dict[Source, Delivery | KafkaError] = {}
-            await self._read_new([source], failed, max_bytes, committed)
-            if source in failed:
+        failed: dict[Source, Delivery | KafkaError] = {}
+        read = partial(self._read_new, [source], failed, max_bytes, committed)
+        acquire = partial(source.share.acquire, self._member, limits, most=most, whole=whole, new_first=self.new_first)
+        at_once = self._has_few_new(source, max_bytes) and not (whole and self._announced(source) > most)
+        is_unread = (source.left or self._new_bytes(source)) and not source.new.batches
+        source.tail = self._shares.announcements.counter(source.share.partition.keys.tail)
+        if is_unread and not at_once:  # another member has used them, or more have arrived
+            await read()
+            if failed:
                 return failed[source]
-        new, announced = source.new, source.left > 0 or source.share.free_counter > source.free
+        new, announced = source.new, at_once or source.left > 0 or source.share.free_counter > source.free
         source.free = source.share.free_counter
-        end = new.end_with(most) if whole else new.end
         source.wanted += most
         now_s = self._now_s()  # the reply's times count from here: a test's clock can jump before it arrives
         try:
-            found = await source.share.acquire(
-                self._member, limits, end=end, most=most, whole=whole, new_first=self.new_first
-            )
+            if at_once and source.last:
+                end, epoch = source.next_offset + self._announced(source), source.last[1].leader_epoch
+                _, found = await asyncio.gather(read(), acquire(end=end, announced_epoch=epoch))
+                new = source.new
+            else:
+                found = await acquire(end=new.end_with(most) if whole else new.end)
         finally:
             source.wanted -= most
             source.acquired.set()
@@ -411,6 +438,7 @@ class ShareReader:
             max(source.retry_s, now_s + found.delayed_ms / 1000) if found.delayed_ms >= 0 else float("inf")
         )
         moved = not found.ranges and found.next_offset != source.next_offset  # there may be records after it
+        moved |= at_once and found.next_offset < source.end
         if (
             not (moved or self.new_first)
             and sum(each.last_offset - each.first_offset + 1 for each in found.ranges) < most
@@ -423,7 +451,7 @@ class ShareReader:
         if dead := [each for each in found.ranges if each.dead]:
             self._on_dead(source.share, dead)
         ranges = sorted(each for each in found.ranges if not each.dead)
-        return await self._deliver(source, ranges, new, max_bytes, limits, committed) if ranges else None
+        return await self._deliver(source, ranges, new, max_bytes, limits, committed) if ranges else failed.get(source)
 
     async def _deliver(
         self, source: Source, ranges: Sequence[AcquiredRange], new: Span, max_bytes: int, limits: ShareLimits,

@@ -39,6 +39,7 @@ CHECK_S, CHECK_S_MAX = 1.0, 5.0
 RETRY_S = 0.2
 LAST_CALL_S = 1.0
 """Time limit of a call that begins at the end of the wait."""
+Ask = Callable[[], Awaitable[bytes | None]]
 
 
 async def nothing() -> None:
@@ -151,28 +152,39 @@ class Results:
                     return
             await self._announcements.wait({key: counter}, 1, CANCEL_CHECK_S)
 
-    async def wait(
-        self, job_id: str, timeout_s: float, instead: Callable[[], Awaitable[bytes | None]] = nothing
-    ) -> bytes | None:
+    async def wait(self, job_id: str, timeout_s: float, instead: Ask = nothing) -> bytes | None:
         """The result of a job, or None after `timeout_s`.
 
         `instead` is asked now and then, and at the end. If no result can come any more, it returns what this returns.
         While Redis is unreachable, the wait continues. Raises KafkaError if it is still unreachable at the end.
         """
-        key, now_s = self._key(job_id), asyncio.get_running_loop().time
+        key, announced = self._key(job_id), None
+
+        def receive(text: bytes) -> None:
+            nonlocal announced
+            if text.startswith(b"="):
+                announced = text.replace(b"\x01", b" ")
+
+        async def read() -> bytes | None:
+            return announced or await self._storage.call(key, "HGET", key, "value") or announced
+
+        with self._announcements.reading(key, receive):
+            return await self._wait(key, timeout_s, read, instead)
+
+    async def _wait(self, key: bytes, timeout_s: float, read: Ask, instead: Ask) -> bytes | None:
+        now_s = asyncio.get_running_loop().time
         end_s, pause_s = now_s() + timeout_s, CHECK_S
         check_s = now_s() + pause_s
-        self._announcements.watch(key)
         while True:
             counter, found = self._announcements.counter(key), None
             try:
                 async with timeout(max(LAST_CALL_S, end_s - now_s())):
-                    found = await self._read(key)
+                    found = await read()
                     if found is None and now_s() >= min(check_s, end_s):
                         pause_s = min(2 * pause_s, CHECK_S_MAX)
                         check_s = now_s() + pause_s
                         if (other := await instead()) is not None:
-                            found = await self._read(key) or other  # it may have been stored meanwhile
+                            found = await read() or other  # it may have been stored meanwhile
             except TimeoutError:
                 return None
             except KafkaError as error:
@@ -198,10 +210,6 @@ class Results:
             )
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"Job {job_id}: the change is stored, but {few}")
         return reply
-
-    async def _read(self, key: bytes) -> bytes | None:
-        found: bytes | None = await self._storage.call(key, "HGET", key, "value")
-        return found
 
     def _held(self, job_id: str, keep_ms: int = UNFINISHED_MS) -> int:
         return self._expiry.holds(self._key(job_id), keep_ms)

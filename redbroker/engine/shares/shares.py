@@ -176,19 +176,20 @@ class SharePartition:
 
     async def acquire(
         self, member: str, limits: ShareLimits, *, end: int, most: int, whole: bool = False,
-        begin: int = NEW_GROUP, new_first: bool = False,
+        begin: int = NEW_GROUP, new_first: bool = False, announced_epoch: int = -1,
     ) -> Acquired:  # fmt: skip
         """Lock up to `most` records for a member: first those that are due again, then new ones before offset `end`.
 
         `whole`: all new ones before `end`. `begin`: where a group begins that is new in this partition. Without it,
         such a group gets `next_offset` -1 and no records. `new_first`: only new ones, if there are some.
+        `announced_epoch`: `end` was announced in this leader epoch, and the records are not read yet.
         """
         leader_epoch, next_offset, wait_ms, delayed_ms, *ranges = await self._shares.storage.run(
             script("acquire"),
             (self.partition.keys.state, self.partition.keys.shares, self.keys.held, self.keys.due,
              self.partition.keys.delayed, self.keys.cancelled),
             (self.partition.topic.hex, self.group, f"={member}", begin, end, most, int(whole), int(new_first),
-             limits.lock_ms, limits.attempts_max, limits.in_flight_max, int(limits.dead_letters),
+             announced_epoch, limits.lock_ms, limits.attempts_max, limits.in_flight_max, int(limits.dead_letters),
              int(limits.one_by_one), limits.alone_from or limits.attempts_max),
         )  # fmt: skip
         return Acquired(leader_epoch, next_offset, wait_ms, delayed_ms, [AcquiredRange._make(each) for each in ranges])

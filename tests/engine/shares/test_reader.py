@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from functools import partial
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.shares.reader import MISS_S, PAUSE_S_MAX
+from redbroker.engine.shares.reader import MISS_S, PAUSE_S_MAX, PROBE_S
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits, SharePartition
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
@@ -350,3 +351,24 @@ async def test_no_record_is_lost_if_the_group_goes_back(engine: Engine, topic: T
     await share.acknowledge("ben", ShareLimits(), [Acknowledgement("release", 3, 3)])
     assert await ann.read(1) == [3]
     assert await ann.read() == [*range(4, 8)]
+
+
+async def test_announced_records_are_locked_only_up_to_an_open_transaction(engine: Engine, topic: Topic) -> None:
+    ann, writer = Member(engine, topic), LogWriter(engine.log, topic, 7)
+    ann.settings = engine.settings.model_copy(update={"group_share_isolation_level": "read_committed"})
+    assert await ann.read() == []
+    await ann.reader.wait(ann.partitions, 0)
+    await put(engine, topic, 0)
+    await writer.write((None, b"1"))
+    assert await ann.next(PROBE_S - 1) == [0]
+    assert (await engine.shares.of(topic, 0, GROUP).describe()).next_offset == 1
+    await writer.end(commit=True)
+    assert await ann.next() == [1]
+
+
+async def test_an_announcement_from_before_a_failover_locks_nothing(engine: Engine, topic: Topic) -> None:
+    await put(engine, topic, 0)
+    acquire = partial(engine.shares.of(topic, 0, GROUP).acquire, "ann", ShareLimits(), end=1, most=1, begin=0)
+    found = await acquire(announced_epoch=0)
+    assert not found.ranges
+    assert (await acquire(announced_epoch=found.leader_epoch)).ranges

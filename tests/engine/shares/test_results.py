@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.engine.shares.results import TTL_MS
@@ -11,6 +13,7 @@ from redbroker.settings.config import Settings
 from tests.support.clusters import a_master
 from tests.support.errors import error_of
 from tests.support.servers import Server
+from tests.support.signs import still_waits
 
 
 async def test_a_result_ends_the_wait(engine: Engine) -> None:
@@ -54,3 +57,13 @@ async def test_a_late_attempt_that_fails_does_not_replace_a_success(engine: Engi
     for value in (b"!first", b"=1", b"!late"):
         await engine.results.store("j1", value)
     assert await engine.results.wait("j1", 0) == b"=1"
+
+
+@pytest.mark.parametrize(
+    "value", [b"=", b'=" 1 2 "', b"=\x00 \xff%", b"=\x01 ", b"=" + b" " * 5_000, b"!no 1"], ids=len
+)
+async def test_a_result_is_the_same_with_and_without_its_announcement(engine: Engine, value: bytes) -> None:
+    waiting = asyncio.create_task(engine.results.wait("j1", 15))
+    assert await still_waits(waiting, engine.announcements)
+    await engine.results.store("j1", value)
+    assert await waiting == value == await engine.results.wait("j1", 0)

@@ -90,7 +90,7 @@ local function store_ranges(held, due, removed, added)
 end
 
 -- Wakes members that wait for records.
-local function announce_free(free)
+local function announce_free(free, text)
   local seconds, microseconds = unpack(redis.call('TIME'))
-  announce(free, 0, string.format('%d%06d', seconds, microseconds))
+  announce(free, text or 0, string.format('%d%06d', seconds, microseconds))
 end

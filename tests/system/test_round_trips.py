@@ -1,0 +1,79 @@
+"""The budgets of round trips to Redis. A proxy counts them."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+import pytest
+from aiokafka import AIOKafkaProducer, TopicPartition
+
+from redbroker import RedBroker
+from tests.support.rewriting_proxy import Proxy, proxy_to
+from tests.support.servers import Server
+from tests.support.worker_process import WorkerProcess
+
+
+@pytest.fixture
+async def proxy(valkey: Server) -> AsyncIterator[Proxy]:
+    async with proxy_to(valkey) as proxy:
+        yield proxy
+
+
+async def check_budget(proxy: Proxy, budget: int, action: Callable[[], Awaitable[object]]) -> None:
+    """Heartbeats and a busy machine can add round trips, but nothing can hide one. So the best attempt counts."""
+    await action()
+    counts = []
+    for attempt in range(1, 13):
+        proxy.hold_s = 0.005 * attempt
+        await asyncio.sleep(6 * proxy.hold_s)
+        before = proxy.round_trips
+        await action()
+        counts.append(proxy.round_trips - before)
+        if counts[-1] <= budget:
+            break
+    proxy.hold_s = 0
+    assert min(counts) == budget, counts
+
+
+async def test_a_job_starts_after_two_round_trips(proxy: Proxy) -> None:
+    app, started = RedBroker(proxy.url), asyncio.Semaphore(0)
+
+    @app.queue("q").function()
+    async def work() -> None:
+        started.release()
+
+    async with app:
+        await check_budget(proxy, 2, lambda: asyncio.gather(work.send(), started.acquire()))
+
+
+async def test_the_result_of_a_job_arrives_after_four_round_trips(proxy: Proxy) -> None:
+    app = RedBroker(proxy.url)
+
+    @app.queue("q").function(result=True)
+    async def greet() -> str:
+        return "good morning"
+
+    async def call() -> None:
+        assert await (await greet.send()).result() == "good morning"
+
+    async with app:
+        await check_budget(proxy, 4, call)
+
+
+async def test_a_kafka_transaction_with_offsets_needs_five_round_trips(proxy: Proxy) -> None:
+    offsets = itertools.count()
+
+    async def transaction() -> None:
+        async with producer.transaction():
+            await producer.send_and_wait("orders", b"1", partition=0)
+            await producer.send_offsets_to_transaction({TopicPartition("orders", 0): next(offsets)}, "g")
+
+    worker = WorkerProcess(proxy.url)
+    try:
+        port = await asyncio.to_thread(worker.wait_ready)  # the proxy needs this event loop
+        async with AIOKafkaProducer(bootstrap_servers=f"127.0.0.1:{port}", transactional_id="shop") as producer:
+            await check_budget(proxy, 5, transaction)
+    finally:
+        await asyncio.to_thread(worker.stop)
