@@ -40,9 +40,9 @@ async def test_a_web_service_sends_jobs_to_another_process(
     valkey: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "queues.py").write_text(QUEUES.replace("redis://localhost:6379", valkey.url))
-    (tmp_path / "workers.py").write_text(WORKERS)
+    (tmp_path / "service.py").write_text(WORKERS)
     (tmp_path / "web.py").write_text(WEB)
-    command = [sys.executable, "-u", "workers.py"]
+    command = [sys.executable, "-u", "service.py"]
     env = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     workers = await asyncio.create_subprocess_exec(*command, cwd=tmp_path, env=env, stdout=subprocess.PIPE)
     try:
