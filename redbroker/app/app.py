@@ -317,7 +317,7 @@ class RedBroker(StreamSources):
 
     @contextlib.asynccontextmanager
     async def sending(self, _: Any = None) -> AsyncIterator[None]:
-        """Run the app without its handlers, workers and streams. So a web server can send what other processes handle.
+        """Run the app without its handlers, jobs and streams. So a web server can send what other processes handle.
 
         web = FastAPI(lifespan=app.sending)
         """
@@ -326,7 +326,7 @@ class RedBroker(StreamSources):
 
     def health(self) -> dict[str, Any]:
         """Return the app's state for a probe: `healthy`, `failure`, `streams`, `schema_waits`, and one dictionary for
-        each subscription and for each queue with a worker. With an outbox, it has `outbox`, too.
+        each subscription and for each queue that it runs. With an outbox, it has `outbox`, too.
         """
         return self._host.instance.health()
 

@@ -29,7 +29,7 @@ def empty(
     name: Name, storage: StorageOption = None, output: FormatOption = Format.TEXT, yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:  # fmt: skip
-    """Remove the waiting, delayed and retrying jobs, also while workers run. Schedules and dead letters stay.
+    """Remove the waiting, delayed and retrying jobs, also while services run. Schedules and dead letters stay.
 
     The unique texts of these jobs become free, and their status is cancelled. Their records stay until `keep` ends, so
     `group seek` can run them. `topic trim --before end` and `group seek --to end` also remove delayed jobs, but not

@@ -27,7 +27,7 @@ class Followed(Protocol):
 
 
 class Job:
-    """One attempt at one job. A worker's function gets it if it has a parameter of this type.
+    """One attempt at one job. A job's function gets it if it has a parameter of this type.
 
     attempt    1 the first time. An attempt also counts if its process died
     function   its name in a queue with functions; otherwise empty
@@ -88,7 +88,7 @@ class Job:
 
 
 class TryAgain(Exception):
-    """A worker's function raises it to run the job again after `delay`, if the job has attempts left.
+    """A job's function raises it to run the job again after `delay`, if the job has attempts left.
 
     raise TryAgain("30s")
     """

@@ -1,4 +1,4 @@
-"""What the worker's function returned or raised, as the sender of the job receives it.
+"""What the job's function returned or raised, as the sender of the job receives it.
 
 =<JSON>       it returned this value; nothing for None
 !<text>       it raised this error in its last attempt
@@ -26,7 +26,7 @@ UNTYPED = (type(None), Any, inspect.Signature.empty)
 class JobError(Exception):
     """A job failed for the last time, or gets no result for another reason.
 
-    The text is that of the worker's exception, or says what happened to the job.
+    The text is that of the job's exception, or says what happened to the job.
     """
 
 

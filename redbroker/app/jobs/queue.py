@@ -205,7 +205,7 @@ class Queue(Generic[V]):
     ) -> SentJob:  # fmt: skip
         """Send a job, and return when it is stored. Raises `DeliveryError` if that fails.
 
-        key, headers  of the job's record. The worker receives them, too
+        key, headers  of the job's record. Its function gets them, too
         delay, at     when the job can start: after a duration such as "30s", or at a time with a time zone
         unique        store nothing if there is a job with this text and priority that is not finished. See also
                       `cancel`
@@ -287,7 +287,7 @@ class Queue(Generic[V]):
         tz       the time zone for cron, such as "Europe/Berlin"
         unique   the name of the schedule. A schedule with the same name is replaced. `cancel` deletes it
 
-        Each time, one job is sent, however many processes there are. Times at which no worker runs are made up for by
+        Each time, one job is sent, however many processes there are. Times at which none runs are made up for by
         one job.
 
         reports.every("0 3 * * *", Report("daily"), unique="daily-report")
@@ -314,7 +314,7 @@ class Queue(Generic[V]):
     async def cancel(self, unique: str) -> bool:
         """Cancel a job that waits, or delete a schedule, by its `unique` text.
 
-        A job waits for its time, for a free worker, or for its next attempt. Returns False if there is none, because it
+        A job waits for its time, for a service, or for its next attempt. Returns False if there is none, because it
         runs or is finished.
         """
         return await self._waiting.cancel(unique)

@@ -66,7 +66,7 @@ class JobStatus:
 class SentJob(Generic[R]):
     """A job that is stored. Its methods need `result=True`.
 
-    id       the same as `Job.id` in the worker. With `result=True`, it cannot be guessed and can stand in a URL
+    id       the same as `Job.id` when it runs. With `result=True`, it cannot be guessed and can stand in a URL
     is_new   False if an unfinished job has the same `unique` key. Then nothing was stored, and `id` is that of this job
 
         sent = await sums.send([1, 2], result=True)
@@ -94,11 +94,11 @@ class SentJob(Generic[R]):
         self._app, self._queue, self._function, self._awaited = app, queue, function, awaited
 
     async def result(self, timeout_s: Duration = 30.0) -> R:
-        """What the worker's function returned. Raises JobError if the job failed for the last time, or TimeoutError.
+        """What the job's function returned. Raises JobError if the job failed for the last time, or TimeoutError.
 
         JobError also says if no result can come any more, for example because the job was cancelled.
 
-        The result has the type that the function returns by its annotation, if this process has the worker's code.
+        The result has the type that the function returns by its annotation, if this process has the function.
         Otherwise it has the types of JSON. It is stored for an hour, unless `result=` was another duration.
         """
         app = self._running_app()
@@ -238,7 +238,7 @@ class BlockingSentJob(Generic[R]):
         self.id, self.is_new = job.id, job.is_new
 
     def result(self, timeout_s: Duration = 30.0) -> R:
-        """What the worker's function returned, as `SentJob.result`."""
+        """What the job's function returned, as `SentJob.result`."""
         end_s = time.monotonic() + time_left_s("timeout_s", timeout_s)
         return self._app.calls.run(lambda: self._job.result(end_s - time.monotonic()), only_reads=True)
 
