@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.wire import schema
-from redbroker.wire.frame import CLIENT_ID, REQUEST_HEAD, RESPONSE_HEAD, SIZE
+from redbroker.wire.frame import CLIENT_ID, REQUEST_HEAD, RESPONSE_HEAD, SIZE, new_buffer
 from redbroker.wire.primitives import MalformedMessage, skip_tags
 
 if TYPE_CHECKING:
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 FIRST_BYTES_MAX = 65_536
 """Of the first response. A server with another protocol seems to send a huge one."""
 RESPONSE_BYTES_MAX = 1 << 30
+BUFFER_BYTES = 16_384
+"""Small responses share a buffer. A larger one gets its own, which saves a copy."""
 API_VERSIONS = 3
 """The first version of ApiVersions in which a client has a name."""
 OLDEST = {"metadata": 10, "find_coordinator": 4, "offset_fetch": 8, "consumer_group_heartbeat": 1}
@@ -45,7 +47,7 @@ class InFlight(NamedTuple):
     response: asyncio.Future[Any]
 
 
-class Channel(asyncio.Protocol):
+class Channel(asyncio.BufferedProtocol):
     """`features` are the finalized levels of the cluster. No response may take longer than `limit_s`."""
 
     def __init__(self, client_id: str) -> None:
@@ -56,8 +58,7 @@ class Channel(asyncio.Protocol):
         self.in_flight: deque[InFlight] = deque()
         self._client_id, self._loop = client_id.encode(), asyncio.get_running_loop()
         self._number = 0
-        self._received: list[bytes] = []
-        self._missing = SIZE.size  # bytes, until `_received` has a size or a whole frame
+        self._buffer, self._filled = memoryview(bytearray(BUFFER_BYTES)), 0  # it begins with the next response
         self._silent_since_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -125,7 +126,7 @@ class Channel(asyncio.Protocol):
                 response.set_exception(self.failure)
                 response.exception()  # its caller may be cancelled first
 
-    # --- asyncio.Protocol ------------------------------------------------------------------------------------------
+    # --- asyncio.BufferedProtocol ----------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -133,21 +134,22 @@ class Channel(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self.close(exc if isinstance(exc, BROKEN) else None)
 
-    def data_received(self, data: bytes) -> None:
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer[self._filled :]
+
+    def buffer_updated(self, nbytes: int) -> None:
         self._silent_since_s = time.monotonic()
-        self._received.append(data)
-        self._missing -= len(data)
-        if self._missing > 0:
-            return
-        rest = memoryview(b"".join(self._received))
+        self._filled += nbytes
         try:
-            while len(rest) >= (end := self._frame_end(rest)):
-                self._respond(rest[SIZE.size : end])
-                rest = rest[end:]
+            while self._filled >= (end := self._frame_end(self._buffer[: self._filled])):
+                self._respond(self._buffer[SIZE.size : end].toreadonly())
+                self._buffer, self._filled = self._buffer[end:], self._filled - end
         except BROKEN as error:
             self.close(error)
         else:
-            self._received, self._missing = [bytes(rest)] if rest else [], end - len(rest)
+            if len(self._buffer) < end:  # responses have views into the old buffer, so it is not used again
+                begun, self._buffer = self._buffer[: self._filled], memoryview(new_buffer(None, max(end, BUFFER_BYTES)))
+                self._buffer[: self._filled] = begun
 
     def _frame_end(self, received: memoryview) -> int:
         if len(received) < SIZE.size:

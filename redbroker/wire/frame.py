@@ -11,6 +11,7 @@ The ApiVersions response always has header v0, so that every client can read it 
 
 from __future__ import annotations
 
+import ctypes
 import struct
 from typing import NamedTuple
 
@@ -24,6 +25,11 @@ PEEK = struct.Struct(">hhi")
 REQUEST_HEAD = struct.Struct(">hhih")
 RESPONSE_HEAD = struct.Struct(">i")
 RESPONSE_FRAME_HEAD = struct.Struct(">ii")
+
+new_buffer = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_char_p, ctypes.c_ssize_t)(
+    ("PyByteArray_FromStringAndSize", ctypes.pythonapi)
+)
+"""`new_buffer(None, size)` is a bytearray that is not filled with zeros, which takes long for a large frame."""
 
 
 class RequestHeader(NamedTuple):

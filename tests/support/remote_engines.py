@@ -84,7 +84,7 @@ class Loopback:
         try:
             while True:
                 request = read_request((await self._frames.get())[4:])
-                self.channel.data_received(b"".join(await respond(request, self._server.broker, session, state)))
+                feed(self.channel, b"".join(await respond(request, self._server.broker, session, state)))
         finally:
             self.channel.connection_lost(None)
 
@@ -199,3 +199,12 @@ async def empty(address: str) -> None:
             await remote.brokers.ask("leave_group", group_id=group.group_id, members=members)
         await remote.brokers.ask("delete_groups", groups_names=names)
         await remote.topics.delete(*remote.topics.all())
+
+
+def feed(channel: Channel, data: bytes) -> None:
+    """Let a channel receive bytes, as the event loop does."""
+    while data and channel.failure is None:
+        buffer = channel.get_buffer(-1)
+        part, data = data[: len(buffer)], data[len(buffer) :]
+        buffer[: len(part)] = part
+        channel.buffer_updated(len(part))

@@ -14,9 +14,7 @@ The size that a client announces needs no memory. The buffer of an incomplete fr
 
 from __future__ import annotations
 
-import ctypes
-
-from redbroker.wire.frame import SIZE
+from redbroker.wire.frame import SIZE, new_buffer
 
 SCRATCH_BYTES = 262_144
 FIRST_BYTES = 16_384
@@ -38,10 +36,6 @@ OTHER_CLIENTS = {
 """The first bytes from clients with another protocol, and what the operator can do."""
 
 Frame = bytes | bytearray
-
-new_buffer = ctypes.pythonapi.PyByteArray_FromStringAndSize
-"""`bytearray(size)`, but not filled with zeros: that took a tenth of the time for large batches."""
-new_buffer.restype, new_buffer.argtypes = ctypes.py_object, (ctypes.c_char_p, ctypes.c_ssize_t)
 
 
 class FrameReader:

@@ -1,0 +1,31 @@
+"""A channel finds its responses, however the network divides them."""
+
+import asyncio
+import struct
+from unittest.mock import Mock
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from redbroker.remote.channel import BUFFER_BYTES, Channel, table
+from tests.support.remote_engines import feed
+
+SIZES = st.integers(0, 20) | st.integers(BUFFER_BYTES - 40, BUFFER_BYTES) | st.integers(0, 3 * BUFFER_BYTES)
+
+
+@given(st.lists(SIZES, max_size=6), st.lists(SIZES, max_size=10))
+def test_each_response_keeps_its_bytes(sizes: list[int], parts: list[int]) -> None:
+    values = [bytes([number]) * size for number, size in enumerate(sizes, 1)]
+
+    async def receive() -> list[bytes]:
+        channel = Channel("test")
+        channel.connection_made(Mock())
+        channel.versions = {table("sasl_authenticate").key: 0}
+        responses = [channel.ask("sasl_authenticate", auth_bytes=b"") for _ in values]
+        data = b"".join(struct.pack(">iihhi", 12 + len(v), n, 0, -1, len(v)) + v for n, v in enumerate(values, 1))
+        for size in [*parts, len(data)]:
+            feed(channel, data[:size])
+            data = data[size:]
+        return [bytes(each.result().auth_bytes) for each in responses]
+
+    assert asyncio.run(receive()) == values
