@@ -8,14 +8,19 @@ Each folder imports only those below it:
 
     interface.py       what the SDK needs of an engine
     startup.py         starts the embedded server; then `assembly.py` builds the engine
+    quorum/            voters, and the leader among them
     redis/  memory/    implement the storage: on Redis, and on fakeredis for tests
     janitor/           retention and compaction
     tier/              the bucket with older records of tiered topics
+    streams/           the owners, state and outputs of stream tasks
+    transactions/      the transaction coordinator, and markers
     groups/            consumer groups and share groups, and their offsets
     shares/            records that members of share groups acquire one by one
     log/               append and read records
     metadata/          topics, workers, users, replicas; `health/`: free memory
+    audit/             notes of changes, and the stored audit log
     storage.py         the interface of the storage; `announcements.py`: waiting for new records
+    keys.py  lua/      every Redis key, and every script
 """
 
 from __future__ import annotations
