@@ -342,7 +342,7 @@ class Groups:
         """Apply events and store the group; again, until no other process has changed it meanwhile."""
         self._topics.check_lost()
         for attempt in range(SWAP_ATTEMPTS):
-            fresh = cached.version is None
+            fresh = cached.version is None or attempt > 1  # during a pause, others have changed the group again
             if fresh:
                 await self._load(cached)
             if cached.group is None:

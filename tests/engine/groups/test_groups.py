@@ -494,6 +494,27 @@ async def test_workers_that_change_a_group_at_the_same_time_lose_no_member(valke
         assert valkey.command("EXISTS", "rb:{g:g}:beats", "rb:{g:g}:sessions") == 0
 
 
+async def test_a_worker_that_has_lost_a_race_reads_the_group_again_after_its_pause(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with opened(valkey) as one, opened(valkey) as two:
+        store, attempts = one.groups._store, []
+
+        async def change(engine: Engine) -> None:
+            await engine.groups.step("g", Member(engine.groups, "g", f"m{len(attempts)}").join_event())
+
+        async def overtaken(*words: Any, **options: Any) -> bool:
+            if not attempts:
+                await change(two)
+            attempts.append(await store(*words, **options))
+            await change(two)  # as during the pause
+            return attempts[-1]
+
+        monkeypatch.setattr(one.groups, "_store", overtaken)
+        await change(one)
+        assert not attempts[0] and True in attempts
+
+
 async def test_a_group_that_two_workers_create_at_the_same_time_has_both_members(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
