@@ -28,6 +28,7 @@ from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log.appends import Appended, Appends, PendingBatches
 from redbroker.engine.log.following import Follower
 from redbroker.engine.log.partitions import STEP_BYTES, STEP_ENTRIES, STEP_LOGS, Partitions, StoredBatch, stored
+from redbroker.engine.log.read_rounds import ReadRounds
 from redbroker.engine.log.reading import PartitionRead, Read, ReadResult
 from redbroker.engine.log.recent import RecentRecords
 from redbroker.engine.log.timestamps import first_at_or_after, latest_record
@@ -139,6 +140,7 @@ class Log:
         self._timeout_ms = settings.storage_timeout_ms
         self._watermark = Watermark(storage, announcements, copies)
         self.partitions = Partitions(storage, settings, exists, self._watermark, now)
+        self._rounds = ReadRounds(storage, announcements)
         self._appends = Appends(storage, self._watermark, self.partitions.reopen, settings, choice)
 
     def keep_recent(self, bytes_max: int) -> RecentRecords:
@@ -244,7 +246,7 @@ class Log:
         results: list[ReadResult | KafkaError] = []
         left, arriving = max_bytes, 0
         while len(results) < len(reads):
-            batch: list[PartitionRead] = []  # as many partitions as fit into `max_bytes`, in one round trip
+            batch: list[PartitionRead] = []  # as many partitions as fit into `max_bytes`, in one round
             expected = 0
             for read in reads[len(results) :]:
                 reading = PartitionRead(self.partitions, read, min(read.max_bytes, left), loads=arriving < max_bytes)
@@ -284,7 +286,7 @@ class Log:
     async def _read(
         self, readings: Sequence[PartitionRead], allow_cached: bool, after_wait: bool
     ) -> list[ReadResult | KafkaError]:
-        """Send rounds of requests, one pipeline each, until every partition has its result."""
+        """Send rounds of requests until every partition has its result."""
         results: dict[PartitionRead, ReadResult | KafkaError] = {}
         if after_wait:
             now_s = self._clock()
@@ -300,12 +302,7 @@ class Log:
                 errors = await asyncio.gather(*(reading.load_epochs() for reading in unknown))
                 results |= {reading: error for reading, error in zip(unknown, errors, strict=True) if error}
                 due = [reading for reading in due if reading not in results]
-            for reading in due:
-                reading.send(self._announcements)
-            for reading in due:
-                result = await reading.receive()
-                if result is not None:
-                    results[reading] = result
+            await self._rounds.run(due, results)
             due = [reading for reading in due if reading not in results]
         return [results[reading] for reading in readings]
 

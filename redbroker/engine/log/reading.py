@@ -14,7 +14,7 @@ Records of a tiered topic that are no longer in Redis come from the bucket (`Par
 yet, the result is empty and has `arriving`.
 
 A Fetch of many partitions first sends the requests of all, so that they share one pipeline, and then receives the
-replies. All calls use `fail_fast`: a master that hangs delays only the reads of its own partitions.
+replies (`read_rounds.py`). All calls use `fail_fast`: a master that hangs delays only the reads of its own partitions.
 """
 
 from __future__ import annotations
@@ -227,6 +227,14 @@ class PartitionRead:
         start, end = partition.log_start_offset, partition.high_watermark
         stable = stable_offset(start, end, partition.first_open_offset)
         return ReadResult(start, end, partition.leader_epoch, partition.written, [], 0, False, stable)
+
+    def expected_bytes(self, announcements: Announcements) -> int:
+        """About how many bytes of records Redis returns in the next round."""
+        partition = self.partition
+        behind = max(partition.high_watermark, announcements.end(partition.keys.tail)) - self._offset
+        if behind <= 0 or self._max_bytes <= 0 or self.in_bucket or self._reads_recent():
+            return 0
+        return min(behind * partition.record_bytes, self._max_bytes - self._nbytes + partition.batch_bytes)
 
     def send(self, announcements: Announcements) -> None:
         """Send the requests of one round.
