@@ -194,7 +194,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         if reader.broken:
             self._waiting.append(CloseConnection("malformed", reader.broken))
         self._start_waiting()
-        if self._open + len(self._waiting) >= self._in_flight_max or self._open_bytes >= OPEN_BYTES or reader.broken:
+        if self._open + len(self._waiting) >= self._in_flight_max or self._has_enough() or reader.broken:
             self.update_reading()
 
     def pause_writing(self) -> None:
@@ -271,7 +271,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             or self._broker.draining.is_set()
             or self._reader.broken
             or self._open + len(self._waiting) >= self._in_flight_max + logs_in
-            or self._open_bytes >= OPEN_BYTES
+            or self._has_enough()
             or not self._budget.may_read(self)
         )
         if reading == self._reading or self._transport.is_closing():
@@ -282,6 +282,11 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._transport.resume_reading()
         else:
             self._transport.pause_reading()
+
+    def _has_enough(self) -> bool:
+        """Whether it has `OPEN_BYTES`, or an eighth while all connections have twice as many."""
+        own = self._open_bytes
+        return own >= OPEN_BYTES or (8 * own >= OPEN_BYTES and self._budget.complete_bytes >= 2 * OPEN_BYTES)
 
     def drain(self) -> None:
         """Stop reading, and close the connection after the response to the last open request."""

@@ -13,6 +13,7 @@ import pytest
 
 from redbroker.broker.api import APIS
 from redbroker.broker.server import Server
+from redbroker.broker.state.frame_budget import FRAME_OVERHEAD_BYTES
 from tests.support.certificates import Authority, Certificate
 from tests.support.raw import (
     API_VERSIONS,
@@ -124,6 +125,25 @@ async def test_the_size_of_open_requests_is_limited(stage: Stage, monkeypatch: p
         for gate in gates:
             gate.set()
         assert await client.numbers(4) == [0, 1, 2, 3]
+
+
+async def test_many_busy_connections_have_fewer_open_requests(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    nbytes = len(request(ECHO_KEY, 0)) + FRAME_OVERHEAD_BYTES
+    monkeypatch.setattr("redbroker.broker.connections.connection.OPEN_BYTES", 3 * nbytes)
+    gates = [stage.gate(n) for n in range(10)]
+    async with serving_raw(stage) as server, connected(server) as other, connected(server) as client:
+        other.send(b"".join(request(ECHO_KEY, n) for n in range(8)))
+        await until(lambda: stage.running == 8)
+        client.send(request(ECHO_KEY, 8))
+        await until(lambda: stage.running == 9)
+        client.send(request(ECHO_KEY, 9))
+        await asyncio.sleep(0.05)
+        assert stage.running == 9
+        for gate in gates[8:]:
+            gate.set()
+        assert await client.numbers(2) == [8, 9]  # without waiting for the other connection
+        for gate in gates:
+            gate.set()
 
 
 async def test_a_request_without_response_does_not_block_later_ones(client: Client) -> None:
