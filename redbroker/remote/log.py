@@ -48,6 +48,10 @@ class RemoteLog:
     ) -> list[asyncio.Future[Appended | KafkaError]]:
         return [self.appends.submit(each, acks, timeout_ms) for each in entries]
 
+    def master_of(self, topic: Topic, number: int) -> object:
+        leader = self._leaders.topics.leader(topic, number)
+        return None if isinstance(leader, KafkaError) else leader
+
     def fetches(self) -> RemoteFetches:
         return RemoteFetches(self._leaders, self._tasks)
 

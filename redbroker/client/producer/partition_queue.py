@@ -6,6 +6,8 @@
 
 * If no batch is in flight, a batch is sent at the end of the event loop iteration, or after `linger_ms`. Otherwise it
   grows until the batch before it is stored, or until it is full.
+* The partitions of a topic take turns if one master has a full `Window` of them in flight. All else in this process
+  waits while these are compressed and sent.
 * If a batch fails, nothing is sent until every batch in flight has its result.
 * A batch keeps its producer epoch and sequence when it is sent again, so the log recognises it. The log remembers a
   producer's last five batches. So a batch is sent only if it is fewer than `max_in_flight` batches behind the oldest
@@ -29,6 +31,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
 from redbroker.base.background import Tasks
 from redbroker.base.backoff import Backoff
@@ -54,12 +57,30 @@ NO_PRODUCER = -1
 UNKNOWN_OFFSET = -1
 EPOCH_MAX = 32_767
 SEQUENCE_MASK = 0x7FFFFFFF
+WINDOW_BYTES_MIN, WINDOW_SHARE = 2 << 20, 16
+"""A window is this part of `buffer_bytes`, so that a producer far from its server can have a larger one."""
 
 TOPIC_CHANGED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 """Errors after which the topic is looked up again."""
 
 SEQUENCE_GAP = frozenset({ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, ErrorCode.INVALID_PRODUCER_EPOCH})
 """Errors that prove that a batch is not stored, and never will be with its present sequence."""
+
+
+class Window:
+    """How many more bytes of one topic may be in flight to one master, before compression, and the queues that wait."""
+
+    def __init__(self, buffer_bytes: int) -> None:
+        self.free = max(WINDOW_BYTES_MIN, buffer_bytes // WINDOW_SHARE)
+        self.waiting: dict[PartitionQueue, None] = {}
+
+    def release(self, nbytes: int) -> None:
+        """A batch has its reply: let those send that have waited longest."""
+        self.free += nbytes
+        while self.waiting and self.free > 0:
+            queue = next(iter(self.waiting))
+            del self.waiting[queue]
+            queue.send_due()
 
 
 class ProducerState:
@@ -81,6 +102,7 @@ class ProducerState:
         self.incomplete: dict[Batch, PartitionQueue] = {}
         self.sent: Counter[str] = Counter()
         self.failed: Counter[str] = Counter()
+        self.windows: WeakValueDictionary[tuple[str, object], Window] = WeakValueDictionary()
         self.retries = Tasks()
         self.flushes = 0  # callers for which batches are sent at once, full or not
 
@@ -125,6 +147,7 @@ class PartitionQueue:
         self._compression = AutoCompression()
         self._queue: deque[Batch] = deque()  # incomplete batches, oldest first; the last one may be open
         self._in_flight = 0
+        self._window = Window(0)  # chosen before a batch is sent
         self._producer_id = None if state.idempotent else NO_PRODUCER  # None: the next batch needs a new one
         self._epoch = 0 if state.idempotent else -1
         self._sequence = 0
@@ -233,6 +256,12 @@ class PartitionQueue:
                 if not (state.flushes or (waited and not self._in_flight)):
                     return
                 self._close(batch)
+            if not self._in_flight:  # the partition may have another master by now
+                key = self.topic.name, state.engine.log.master_of(self.topic, self.partition)
+                self._window = state.windows.get(key) or state.windows.setdefault(key, Window(config.buffer_bytes))
+            if self._window.free <= 0:
+                self._window.waiting[self] = None
+                return
             self._send(batch)
 
     async def _renew_id(self) -> None:
@@ -262,6 +291,7 @@ class PartitionQueue:
                 return
         batch.in_flight, batch.sent_as_oldest = True, batch is self._queue[0]
         self._in_flight += 1
+        self._window.free -= batch.nbytes
         reply = self._append(Append.of(self.topic, self.partition, batch.encoded))
         reply.add_done_callback(lambda reply: self._replied(batch, reply))
         if config.acks == 0:
@@ -286,7 +316,7 @@ class PartitionQueue:
     # --- results -----------------------------------------------------------------------------------------------
 
     def _replied(self, batch: Batch, reply: asyncio.Future[Appended | KafkaError]) -> None:
-        batch.in_flight = False
+        batch.in_flight, window = False, self._window
         self._in_flight -= 1
         if reply.cancelled():
             result: Appended | KafkaError = KafkaError(ErrorCode.NETWORK_EXCEPTION, "The connection was closed.")
@@ -304,7 +334,9 @@ class PartitionQueue:
         else:
             self._handle_error(batch, result)
         self._throttle()
-        if self._failure is None:
+        failed = self._failure is not None
+        window.release(batch.nbytes)
+        if not failed:
             self.send_due()
         elif not self._in_flight:
             self._recover()

@@ -21,6 +21,7 @@ from redbroker.engine.log.appends import Appended
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
 from redbroker.wire.records import iter_records
+from tests.support.waiting import until
 
 TOPIC = Topic("orders", UUID(int=1), 1)
 
@@ -44,6 +45,9 @@ class ScriptedLog:
         self.most_in_flight = max(self.most_in_flight, self.in_flight)
         loop.call_soon(self.reply, entries[0], reply)
         return [reply]
+
+    def master_of(self, topic: Topic, number: int) -> object:
+        return None
 
     def throttle_ms(self, topic: Topic, partition: int) -> int:
         return 0
@@ -138,6 +142,22 @@ def test_rejected_records_fail_and_do_not_block_the_next_ones(script: list[int])
     assert len(offsets) == len(set(offsets))
     if FAILOVER not in script:  # it can remove the sequence of a stored batch, which is then stored again, later
         assert offsets == sorted(offsets)
+
+
+async def test_batches_in_flight_are_limited_for_each_topic_and_master(monkeypatch: pytest.MonkeyPatch) -> None:
+    log, held = ScriptedLog([TIMED_OUT, STORED, NO_LEADER]), []
+    monkeypatch.setattr(log, "master_of", lambda topic, number: number // 20)
+    state, value = state_for(log), bytes(1 << 19)
+    places = [*((TOPIC, number) for number in range(21)), (Topic("other", UUID(int=2), 1), 0)]
+    with monkeypatch.context() as silent:
+        silent.setattr(log, "reply", lambda *call: held.append(call))
+        sent = [PartitionQueue(state, *place).add(1, None, value, (), len(value)) for place in places]
+        await until(lambda: held)
+    assert [entry[:2] for entry, _ in held] == places[:4] + places[-2:]
+    for call in held:
+        log.reply(*call)
+    await asyncio.wait_for(asyncio.gather(*sent), 30)
+    assert (len(log.records), log.most_in_flight) == (22, 6)
 
 
 def test_without_idempotence_a_lost_reply_may_store_a_record_twice() -> None:
