@@ -5,7 +5,8 @@ A benchmark is here because the manual has its figure.
 
     measures.py      the measures: names, units, targets
     servers.py       starts and stops servers, each on a free port
-    contenders.py    what is compared; kafka.py and libraries.py have more
+    contenders.py    what is compared; kafka.py, libraries.py and distance.py have more
+    delay.py         the proxy that puts 1 ms between two processes
     clients/         load generators: each runs in its own process and prints a JSON object
     workloads/       run clients with a new contender
     growth/          the workloads of the table of growth

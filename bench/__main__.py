@@ -19,7 +19,8 @@ from typing import Any, cast
 from rich.console import Console
 
 from bench import harness, machine, page, report
-from bench.contenders import BASELINE, Contender, Copies, Dev, Tansu, Voters, Worker
+from bench.contenders import BASELINE, Contender, Copies, Dev, Earlier, Tansu, Voters, Worker
+from bench.distance import FarCelery, FarKafka, FarRedis, FarWorker
 from bench.kafka import KAFKA, Kafka
 from bench.libraries import Celery, Quix
 from bench.runs import FULL, QUICK, Workload
@@ -32,6 +33,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--quick", action="store_true", help="one round, small sizes, fewer rows and contenders")
     parser.add_argument("--only", action="append", default=[], metavar="NAME", help="only these workloads or measures")
     parser.add_argument("--contender", action="append", default=[], metavar="NAME", help="only these")
+    parser.add_argument("--earlier", metavar="COMMIT", help="the rows beside Kafka get this commit as their baseline")
     parser.add_argument("--rounds", type=int, metavar="N", help="rounds of each workload (3; quick: 1)")
     parser.add_argument("--output", type=Path, metavar="FILE", help="write the results to this file")
     parser.add_argument("--note", default="", help="a note to store with the results")
@@ -48,16 +50,20 @@ def main(arguments: list[str]) -> int:
         page.write()
         return 0
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # this also stops the servers
-    known = Tansu(), Worker(), Dev(), Copies(), Voters(), Kafka(), Quix(), Celery()
+    far = FarRedis(), FarWorker(), FarKafka(), FarCelery()
+    known = Tansu(), Worker(), Dev(), Copies(), Voters(), Kafka(), Quix(), Celery(), *far
     contenders = [each for each in known if each.available()]
     if options.contender:
         contenders = [c for c in contenders if c.name in options.contender]
     elif options.quick:
-        contenders = [c for c in contenders if c.name in (BASELINE, KAFKA, "valkey", "dev", "quix")]
-    workloads = harness.choose(WORKLOADS, options.only)
+        quick = BASELINE, KAFKA, "valkey", "dev", "quix"
+        contenders = [c for c in contenders if c.name in quick or (options.only and c in far)]
+    if options.earlier:
+        contenders.append(Earlier(options.earlier))
+    workloads = [w for w in harness.choose(WORKLOADS, options.only) if any(c.name in w.contenders for c in contenders)]
     if options.quick and not options.only:
         workloads = [workload for workload in workloads if not workload.once]
-    if not workloads or not contenders:
+    if not workloads:
         sys.exit("bench: nothing has this name. Workloads: " + ", ".join(w.name for w in WORKLOADS))
     console = Console(width=None if sys.stdout.isatty() else 160)
     run = measure(options, workloads, contenders, console)

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from bench.contenders import Contender
+from bench.contenders import EARLIER, Contender
 from bench.kafka import KAFKA
 from bench.measures import MEASURES, Measure
 from bench.runs import Sample, Sizes, Workload
@@ -113,6 +113,9 @@ def warm_up(workload: Workload, contender: Contender, sizes: Sizes, progress: Ca
     progress(f"{workload.name}: {contender.name} warms up")
     began, least_us = time.monotonic(), math.inf
     with contextlib.suppress(Exception):
+        if callable(workload.warm):
+            workload.warm(contender, sizes)
+            return
         while (seconds := time.monotonic() - began) < WARM_UPS_MAX * sizes.warm_up_seconds:
             samples = workload.run(contender, sizes)
             broker_us = sum(sample.cpu_us.get("broker", 0.0) for sample in samples.values())
@@ -122,12 +125,18 @@ def warm_up(workload: Workload, contender: Contender, sizes: Sizes, progress: Ca
 
 
 def add_round(results: Results, workload: Workload, found: dict[str, dict[str, Sample]]) -> None:
-    """Store the samples of one round, with their ratios to the baseline and to Apache Kafka."""
+    """Store the samples of one round, with their ratios to the baseline and to Apache Kafka.
+
+    If an earlier commit has run, that is the baseline. A contender may lack a measure.
+    """
     for name in workload.measures:
+        first = EARLIER if EARLIER in found else MEASURES[name].baseline
         for contender, samples in found.items():
+            if name not in samples:
+                continue
             series = results.setdefault(name, {}).setdefault(contender, Series())
             series.samples.append(samples[name])
-            for other, ratios in ((MEASURES[name].baseline, series.ratios), (KAFKA, series.to_kafka)):
+            for other, ratios in ((first, series.ratios), (KAFKA, series.to_kafka)):
                 baseline = found.get(other, {}).get(name)
                 if baseline and baseline.value and contender != other:
                     ratios.append(samples[name].value / baseline.value)

@@ -41,9 +41,9 @@ PROPERTIES = """\
 process.roles=broker,controller
 node.id=1
 controller.quorum.bootstrap.servers=127.0.0.1:{controller}
-listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}
-advertised.listeners=PLAINTEXT://127.0.0.1:{port}
-listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT
+listeners={listeners},CONTROLLER://127.0.0.1:{controller}
+advertised.listeners={advertised}
+listener.security.protocol.map=PLAINTEXT:PLAINTEXT,FAR:PLAINTEXT,CONTROLLER:PLAINTEXT
 controller.listener.names=CONTROLLER
 log.dirs={data}/logs
 offsets.topic.replication.factor=1
@@ -74,6 +74,15 @@ class Kafka(Contender):
     def available(self) -> bool:
         return bool(shutil.which("java") and shutil.which("mvn"))
 
+    @property
+    def started(self) -> bool:
+        """Whether `run` continues with a server that has run before."""
+        return self._running is not None
+
+    def listeners(self, port: int) -> dict[str, tuple[int, int]]:
+        """The port and the advertised port of each listener of a new server."""
+        return {"PLAINTEXT": (port, port)}
+
     @contextlib.contextmanager
     def start(self) -> Iterator[Running]:
         folder, port, controller = jars(), free_port(), free_port()
@@ -81,7 +90,9 @@ class Kafka(Contender):
             raise ServerError(folder)
         with tempfile.TemporaryDirectory(prefix="redbroker-bench-") as data:
             file = Path(data) / "server.properties"
-            file.write_text(PROPERTIES.format(port=port, controller=controller, data=data))
+            ports = self.listeners(port).items()
+            own, advertised = (",".join(f"{name}://127.0.0.1:{both[n]}" for name, both in ports) for n in (0, 1))
+            file.write_text(PROPERTIES.format(listeners=own, advertised=advertised, controller=controller, data=data))
             tool(folder, "kafka.tools.StorageTool", "format", "--standalone", "-t", CLUSTER_ID, "-c", str(file))
             logging = f"-Dlog4j2.configurationFile={folder}/log4j2.properties"
             with contextlib.closing(

@@ -13,6 +13,8 @@ from bench.growth.rows import ROWS
 
 JUDGED = ("valkey", "dev", "copies")
 """The contenders to which targets apply."""
+FAR_REDIS, FAR_WORKER, FAR_KAFKA, FAR_CELERY = "far-redis", "far-worker", "far-kafka", "far-celery"
+"""The contenders of distance.py."""
 
 
 @dataclass(frozen=True)
@@ -56,7 +58,22 @@ class Measure:
 
 
 RATE = "records/s"
+DISTANCE = (
+    Measure("distance_handler", "a handler with `to=`", RATE, baseline=FAR_KAFKA),
+    Measure("distance_handler_p50", "from send to its result, p50", "ms", 1, baseline=FAR_KAFKA),
+    Measure("distance_exactly_once", "a handler with `exactly_once`", RATE, baseline=FAR_KAFKA),
+    Measure("distance_exactly_once_p50", "from send to its result, p50", "ms", 1, baseline=FAR_KAFKA),
+    Measure("distance_transactions", "transactions of 100 records and an offset", "transactions/s", baseline=FAR_KAFKA),
+    Measure("distance_transactions_p50", "sending the offset, and the commit, p50", "ms", 1, baseline=FAR_KAFKA),
+    Measure("distance_count", "a stream that counts by key", RATE, baseline=FAR_KAFKA),
+    Measure("distance_count_p50", "from send to its result, p50", "ms", 1, baseline=FAR_KAFKA),
+    Measure("distance_jobs", "jobs of one process", "jobs/s", baseline=FAR_CELERY),
+    Measure("distance_jobs_p50", "from send to start, p50", "ms", 1, baseline=FAR_CELERY),
+    Measure("distance_result_p50", "from send to result, p50", "ms", 1, baseline=FAR_CELERY),
+)
 ALL = (
+    Measure("distance_round_trip", "round trip between the processes", "ms", 2),
+    *DISTANCE,
     Measure("produce_1k", "batched produce, 1 KiB, acks=all", RATE, kafka_at_least=1.2),
     Measure("produce_100", "batched produce, 100 B, acks=all", RATE, kafka_at_least=1.2),
     Measure("consume_1k", "consume, 1 KiB", RATE, kafka_at_least=1.2),

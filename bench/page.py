@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from bench.contenders import BASELINE
 from bench.growth.rows import ROWS
 from bench.kafka import KAFKA
-from bench.measures import MEASURES, Measure
+from bench.measures import DISTANCE, FAR_CELERY, FAR_KAFKA, FAR_REDIS, FAR_WORKER, MEASURES, Measure
 from bench.report import RESULTS, growth_rows, growth_table, number
 
 DOCS = Path(__file__).parent.parent / "docs" / "internals" / "benchmarks.md"
@@ -78,6 +78,11 @@ GROWTH = """\
 What does an operation cost if there is ten times as much of something? The table has the factor by which the CPU time
 of the client, the worker and Valkey grows. It should be 1 if the work is the same, and 10 if the work is tenfold.
 A row over its limit has a ✗, and the run fails."""
+APART = """\
+A proxy delays each connection; the measured round trip is {}. *Through a worker*, there are two: from the client to
+the worker, and from there to Redis. Kafka runs the same handlers with `kafka://`, and the stream with Quix Streams.
+Transactions use librdkafka. Rates are those of a backlog; latencies are those of a light load."""
+FAR_OTHERS = {FAR_KAFKA: "Kafka", FAR_CELERY: "Celery"}
 
 Run = dict[str, Any]
 
@@ -101,7 +106,8 @@ def markdown() -> str:
     kafka = {name: newest(runs, name, KAFKA, "dev") for name in BESIDE_KAFKA}
     others = {name: newest(runs, name, "valkey") for name in OTHERS if any(name in run["measures"] for run in runs)}
     growth = {name: Newest(run, found) for run in runs for name, found in growth_rows(run["measures"]).items()}
-    rows = [*kafka.items(), *others.items(), *growth.items()]
+    far = newest_distance(runs)
+    rows = [*kafka.items(), *far.items(), *others.items(), *growth.items()]
     used = {found.run["date"]: found.run for _, found in rows}
     return "\n".join(
         [
@@ -109,6 +115,7 @@ def markdown() -> str:
             "|---|--:|--:|--:|--:|",
             *(beside_kafka(name, found) for name, found in kafka.items()),
             "",
+            *distance_section(far),
             "## The SDK, streams, queues and more",
             "",
             "| measure | RedBroker | others | better by |",
@@ -123,6 +130,32 @@ def markdown() -> str:
             *(machine(run, rows) for _, run in sorted(used.items(), reverse=True)),
         ]
     )
+
+
+def newest_distance(runs: list[Run]) -> dict[str, Newest]:
+    """The newest run that has all rows with a distance. They belong to its round trip."""
+    names = ["distance_round_trip", *(what.name for what in DISTANCE)]
+    whole = [run for run in runs if run["measures"].keys() >= set(names)]
+    return {name: newest(whole, name) for name in names} if whole else {}
+
+
+def distance_section(results: dict[str, Newest]) -> list[str]:
+    """The lines about a distance; none without results."""
+    if not results:
+        return []
+    round_trip = value(MEASURES["distance_round_trip"], results["distance_round_trip"].contenders[FAR_REDIS])
+    lines = [
+        "| measure | others | on Redis | better by | through a worker | better by |",
+        "|---|--:|--:|--:|--:|--:|",
+    ]
+    for what in DISTANCE:
+        found = results[what.name].contenders
+        other = found.get(what.baseline)
+        cells = [what.title, f"{FAR_OTHERS[what.baseline]}: {value(what, other)}" if other else ""]
+        for own in (found.get(FAR_REDIS), found.get(FAR_WORKER)):
+            cells += value(what, own) if own else "", times(better(what, own["ratio"])) if own and own["ratio"] else ""
+        lines.append(f"| {' | '.join(cells)} |")
+    return ["## With 1 ms between the processes", "", APART.format(round_trip), "", *lines, ""]
 
 
 def growth_section(results: dict[str, Any]) -> list[str]:
@@ -176,7 +209,8 @@ def times(ratio: float) -> str:
 
 def machine(run: Run, rows: list[tuple[str, Newest]]) -> str:
     """A row: the date, the measures, the machine and the versions of a run."""
-    groups = {(BESIDE_KAFKA | OTHERS).get(name, "growth").partition(":")[0] for name, found in rows if found.run is run}
+    titles = BESIDE_KAFKA | OTHERS | dict.fromkeys(ROWS, "growth")
+    groups = {titles.get(name, "with 1 ms").partition(":")[0] for name, found in rows if found.run is run}
     text = "beside Kafka" if groups & set(BESIDE_KAFKA.values()) else ", ".join(sorted(groups))
     about, rounds = run["machine"], run["rounds"]
     versions = ", ".join(sorted({*about["servers"].values()} | {f"Python {about['python']}"}))

@@ -67,14 +67,14 @@ def run_client(name: str, running: Running, **arguments: Any) -> tuple[dict[str,
 class Workload:
     """A function, its measures, and its contenders.
 
-    warm: contenders that need it warm up before
+    warm: contenders that need it warm up before, with the workload or with this function
     once: only one round, and none with --quick, because the function itself compares or takes long
     """
 
     run: Callable[[Contender, Sizes], Samples]
     measures: Sequence[str]
     contenders: Sequence[str] = ("valkey",)
-    warm: bool = True
+    warm: bool | Callable[[Contender, Sizes], None] = True
     once: bool = False
 
     @property

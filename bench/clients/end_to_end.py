@@ -31,7 +31,7 @@ def receive(consumer: Consumer, wanted: int, times_ms: list[float]) -> None:
         times_ms.append((now - STAMP.unpack_from(message.value() or b"")[0]) * 1e3)
 
 
-def end_to_end(bootstrap: str, records: int) -> dict[str, Any]:
+def end_to_end(bootstrap: str, records: int, rate: int = RECORDS_PER_S) -> dict[str, Any]:
     """Run the benchmark; see the module."""
     create_topic(bootstrap, TOPIC)
     consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": "bench", "enable.auto.commit": False})
@@ -42,7 +42,7 @@ def end_to_end(bootstrap: str, records: int) -> dict[str, Any]:
     receiver.start()
     padding, cpu, due = b"x" * (100 - STAMP.size), time.process_time(), time.perf_counter()
     for turn in range(wanted):
-        due += 1 / RECORDS_PER_S
+        due += 1 / rate
         time.sleep(max(0.0, due - time.perf_counter()))
         producer.produce(TOPIC, STAMP.pack(time.perf_counter()) + padding, partition=turn & 3)
         producer.poll(0)

@@ -3,6 +3,8 @@
 The worker is a process of a module with the library, for example `jobs_redbroker`. Each job writes 8 bytes into a file:
 the time from when it was sent to its start, in ns. So the file also has the number of jobs. To measure the rate, the
 worker is stopped (SIGSTOP) until all jobs are sent.
+
+At last, the sender waits for the result of each of `results` jobs, and writes these times into a second file.
 """
 
 from __future__ import annotations
@@ -46,17 +48,19 @@ class Delays:
         return [each / 1e6 for each in memoryview(self.path.read_bytes()).cast("q")[first:]]
 
 
-def jobs(storage: str, command: list[str], count: int, seconds: float, **about: Any) -> dict[str, Any]:
+def jobs(
+    storage: str, command: list[str], count: int, seconds: float, rate: int = RATE, results: int = 0, **about: Any
+) -> dict[str, Any]:
     """Run the benchmark; see the module. `command` runs the module of the library; `about` is for it."""
     with tempfile.TemporaryDirectory() as folder:
         delays = Delays(Path(folder) / "delays")
-        about |= {"storage": storage, "file": str(delays.path)}
+        about |= {"storage": storage, "file": str(delays.path), "results": results}
 
         def start(what: str, **more: Any) -> subprocess.Popen[bytes]:
             return subprocess.Popen([*command, json.dumps({"what": what, **about, **more})], start_new_session=True)
 
-        def send(number: int, per_second: int) -> None:
-            if code := start("send", count=number, rate=per_second).wait(JOB_SECONDS_MAX):
+        def send(number: int, per_second: int, **more: Any) -> None:
+            if code := start("send", count=number, rate=per_second, **more).wait(JOB_SECONDS_MAX):
                 raise AssertionError(f"the sender failed: {code}")
 
         worker = start("work")
@@ -73,9 +77,10 @@ def jobs(storage: str, command: list[str], count: int, seconds: float, **about: 
             took = time.perf_counter() - began
             cpu_us = (cpu_of(worker.pid) - before) / count * 1e6
             time.sleep(0.5)
-            send(int(seconds * RATE), RATE)
-            delays.wait_for(WARM_UP + count + int(seconds * RATE), worker)
-            paced = delays.ms(WARM_UP + count)
+            waits = Delays(Path(folder) / "waits")
+            send(int(seconds * rate), rate, waits=str(waits.path))
+            delays.wait_for(WARM_UP + count + int(seconds * rate), worker)
+            paced, results_ms = delays.ms(WARM_UP + count)[: int(seconds * rate)], waits.ms(0)
         finally:
             os.killpg(worker.pid, signal.SIGCONT)
             os.killpg(worker.pid, signal.SIGTERM)
@@ -84,6 +89,7 @@ def jobs(storage: str, command: list[str], count: int, seconds: float, **about: 
         "jobs_per_s": count / took,
         "p50_ms": percentile(paced, 0.5),
         "p99_ms": percentile(paced, 0.99),
+        "result_ms": percentile(results_ms, 0.5) if results else None,
         "cpu_us": cpu_us,
         "served": WARM_UP + count + len(paced),
     }

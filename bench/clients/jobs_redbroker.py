@@ -8,7 +8,9 @@ import os
 import signal
 import sys
 import time
+from array import array
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any
 
 import uvloop
@@ -18,7 +20,7 @@ from redbroker import RedBroker
 SEND_AT_ONCE = 500
 
 
-def declare(app: RedBroker, file: str, concurrency: int, own_process: bool) -> Callable[[int], Awaitable[Any]]:
+def declare(app: RedBroker, file: str, concurrency: int, own_process: bool) -> Callable[..., Awaitable[Any]]:
     """Declare a queue with a worker, or with a function in child processes. Returns what sends a job."""
     delays = os.open(file, os.O_WRONLY | os.O_APPEND)
 
@@ -58,13 +60,28 @@ async def send(app: RedBroker, send_job: Callable[[int], Awaitable[Any]], count:
             await asyncio.sleep(max(0.0, due_s - time.perf_counter()))
 
 
+async def wait_for_results(app: RedBroker, send_job: Callable[..., Awaitable[Any]], count: int) -> bytes:
+    """Send one job after another. Returns the times until their results."""
+    waits = array("q")
+    async with app.sending():
+        for _ in range(count):
+            await asyncio.sleep(0.01)
+            sent_ns = time.time_ns()
+            await (await send_job(sent_ns, result=True)).result(timeout_s=10)
+            waits.append(time.time_ns() - sent_ns)
+    return waits.tobytes()
+
+
 async def main(
-    what: str, storage: str, file: str, concurrency: int, count: int = 0, rate: int = 0, own_process: bool = False
-) -> None:
+    what: str, storage: str, file: str, concurrency: int, count: int = 0, rate: int = 0, own_process: bool = False,
+    results: int = 0, waits: str = "",
+) -> None:  # fmt: skip
     """Run one of both."""
     app = RedBroker(storage)
     send_job = declare(app, file, concurrency, own_process)
     await (work(app) if what == "work" else send(app, send_job, count, rate))
+    if results and waits:
+        await asyncio.to_thread(Path(waits).write_bytes, await wait_for_results(app, send_job, results))
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ Orders are JSON of 106 bytes. There is one per millisecond, and the 1,000 users 
 per second, and 20 in each window of 20 s. One last order per partition, much later, closes all windows.
 
     map       {"user": "u007", "cents": 1200}      one per order
+    handler, exactly_once                          the same with a handler
     count     1, 2, 3 …                            for each order, the number of orders of its user
     window    20                                   once per user and window
 """
@@ -78,7 +79,7 @@ def check(job: str, count: int, results: Iterable[tuple[str, Any]]) -> None:
     right: defaultdict[str, list[Any]] = defaultdict(list)
     for number in range(count):
         user = f"u{number % USERS:03}"
-        if job == "map":
+        if job in ("map", "handler", "exactly_once"):
             right[user].append({"user": user, "cents": (number % 90 + 10) * 100})
         elif job == "count":
             right[user].append(number // USERS + 1)

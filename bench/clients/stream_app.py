@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Iterable
 from datetime import timedelta
+from typing import Any
 
 import uvloop
 
@@ -30,9 +31,19 @@ async def print_and_start(runner: StreamRunner, partitions: Iterable[TopicPartit
         await start_tasks(runner, some)
 
 
+async def convert(order: dict[str, Any]) -> dict[str, Any]:
+    """The job `map` as a handler."""
+    return {"user": order["user"], "cents": order["amount"] * 100}
+
+
 def application(storage: str, job: str) -> RedBroker:
     """An application that reads `orders` and sends its results to `results`."""
     app = RedBroker(storage, application_id="bench", session_timeout_ms=SESSION_MS if job == "take-over" else None)
+    if job in ("handler", "exactly_once"):
+        app.topic("results", key=str, value=dict)
+        topic = app.topic("orders", key=str, value=dict)
+        topic.subscribe(group=job, to="results", exactly_once=job == "exactly_once")(convert)
+        return app
     orders = app.stream("orders")
     if job == "map":
         orders.map(lambda order: {"user": order["user"], "cents": order["amount"] * 100}).to("results")

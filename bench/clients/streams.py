@@ -2,11 +2,14 @@
 
 The process of the application starts, and processes a few orders. It is stopped (SIGSTOP) until all orders are
 stored. Then the time counts, until the last result is in its topic. The broker is only used to send orders and to read
-results: an application with RedBroker reads and writes Redis itself.
+results: an application with RedBroker reads and writes Redis itself, unless its URL begins with kafka://.
+
+Then `paced` more orders measure the latency.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
 import subprocess
@@ -19,6 +22,7 @@ from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 
 from bench.clients import PARTITIONS, create_topic, run
 from bench.clients.orders import check, closing_order, expected, orders, warm_up_orders
+from bench.clients.paced_orders import median_ms
 from bench.servers import cpu_seconds
 
 START_SECONDS_MAX = 90.0
@@ -30,12 +34,17 @@ class Results:
 
     def __init__(self, bootstrap: str) -> None:
         config = {"group.id": "check", "enable.auto.commit": False, "enable.partition.eof": True}
+        config["fetch.wait.max.ms"] = 10
         self._consumer = Consumer({**config, "bootstrap.servers": bootstrap})
         self._partitions = [TopicPartition("results", number, 0) for number in range(PARTITIONS)]
 
+    def ends(self) -> list[int]:
+        """The next offset of each partition."""
+        return [self._consumer.get_watermark_offsets(each, timeout=10)[1] for each in self._partitions]
+
     def count(self) -> int:
         """The number of results, with those of open transactions."""
-        return sum(self._consumer.get_watermark_offsets(each, timeout=10)[1] for each in self._partitions)
+        return sum(self.ends())
 
     def wait_for(self, count: int, seconds: float, app: subprocess.Popen[bytes]) -> None:
         """Wait until there are so many results."""
@@ -61,7 +70,7 @@ class Results:
         return found
 
 
-def streams(command: Sequence[str], records: int, **about: Any) -> dict[str, Any]:
+def streams(command: Sequence[str], records: int, paced: int = 0, **about: Any) -> dict[str, Any]:
     """Run the benchmark; see the module. `about` goes to the application, with `bootstrap` and `job`."""
     bootstrap, job = about["bootstrap"], about["job"]
     for topic in ("orders", "results"):
@@ -93,6 +102,7 @@ def streams(command: Sequence[str], records: int, **about: Any) -> dict[str, Any
             results.wait_for(before + expected(job, records), RESULT_SECONDS_MAX, app)
             seconds = time.perf_counter() - began
             cpu_s = cpu_seconds(app.pid) - cpu_s
+            p50_ms = asyncio.run(median_ms(about["storage"], paced, results.ends())) if paced else None
             app.send_signal(signal.SIGTERM)
             app.wait(30)
             check(job, records, results.read())
@@ -102,7 +112,7 @@ def streams(command: Sequence[str], records: int, **about: Any) -> dict[str, Any
         finally:
             app.kill()
             app.wait()
-    return {"records_per_s": records / seconds, "cpu_us": cpu_s / records * 1e6, "served": records}
+    return {"records_per_s": records / seconds, "p50_ms": p50_ms, "cpu_us": cpu_s / records * 1e6, "served": records}
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Writes transactions with confluent-kafka, one after another. It uses the first protocol (EndTxn before v5).
 
 The records are spread over the partitions. A commit is measured after all records are stored. The warm-up is as long as
-the measurement.
+the measurement. With `offsets`, each commit includes sending the offset of a group.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
 
 from bench.clients import create_topic, percentile, run
 
@@ -18,12 +18,13 @@ CONFIG = {"linger.ms": 0, "on_delivery": lambda error, message: None}
 """Without delivery reports, `flush` checks only every 10 ms whether all records are stored."""
 
 
-def transactions(bootstrap: str, partitions: int, seconds: float) -> dict[str, Any]:
+def transactions(bootstrap: str, partitions: int, seconds: float, offsets: bool = False) -> dict[str, Any]:
     """Run the benchmark; see the module. `served` are all transactions."""
     topic, served = f"transactions-{partitions}", 0
     create_topic(bootstrap, topic, partitions)
     producer = Producer({**CONFIG, "bootstrap.servers": bootstrap, "transactional.id": topic})
     producer.init_transactions(TIMEOUT_S)
+    group = Consumer({"group.id": topic, "log_level": 0}).consumer_group_metadata() if offsets else None
     for _ in ("warm-up", "measurement"):
         began, cpu, times_ms = time.perf_counter(), time.process_time(), []
         while time.perf_counter() - began < seconds:
@@ -32,6 +33,8 @@ def transactions(bootstrap: str, partitions: int, seconds: float) -> dict[str, A
                 producer.produce(topic, VALUE, partition=number % partitions)
             producer.flush(TIMEOUT_S)
             stored = time.perf_counter()
+            if group is not None:
+                producer.send_offsets_to_transaction([TopicPartition(topic, 0, len(times_ms))], group, TIMEOUT_S)
             producer.commit_transaction(TIMEOUT_S)  # raises if a record was not stored
             times_ms.append((time.perf_counter() - stored) * 1e3)
         served += len(times_ms)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from bench.contenders import Contender
+from bench.contenders import EARLIER, Contender
 from bench.kafka import KAFKA
 from bench.runs import Sample, Samples, Sizes, Workload, run_client
 from bench.servers import resident_megabytes
@@ -118,19 +118,19 @@ def connections(contender: Contender, sizes: Sizes) -> Samples:
     return {"connections": Sample(found["connections_per_s"], cpu)}
 
 
-BOTH = (KAFKA, "dev")
+BROKERS = (KAFKA, "dev", EARLIER)
 ALL = (
-    Workload(start, ("start", "idle_memory", "idle_memory_all"), (*BOTH, "valkey"), warm=False),
-    Workload(bulk_1k, ("produce_1k", "consume_1k"), BOTH),
-    Workload(bulk_100, ("produce_100", "consume_100"), BOTH),
-    Workload(bulk_idempotent, ("produce_idempotent",), BOTH),
-    Workload(bulk_zstd, ("produce_zstd", "consume_zstd"), BOTH),
-    Workload(one_record, ("one_record",), BOTH),
-    Workload(latency, ("serial_p50", "end_to_end_p50"), BOTH),
-    Workload(groups, ("group_first_confluent", "group_consumer_join"), BOTH),
-    Workload(transactions, ("transactions", "commit_p50"), BOTH),
-    Workload(transactions_many_partitions, ("many_partitions_p50",), BOTH),
-    Workload(partitions, ("metadata_5000", "partitions_create"), BOTH, warm=False, once=True),
-    Workload(fan_out, ("fan_out_4", "fan_out_16"), BOTH),
-    Workload(connections, ("connections",), BOTH),
+    Workload(start, ("start", "idle_memory", "idle_memory_all"), (*BROKERS, "valkey"), warm=False),
+    Workload(bulk_1k, ("produce_1k", "consume_1k"), BROKERS),
+    Workload(bulk_100, ("produce_100", "consume_100"), BROKERS),
+    Workload(bulk_idempotent, ("produce_idempotent",), BROKERS),
+    Workload(bulk_zstd, ("produce_zstd", "consume_zstd"), BROKERS),
+    Workload(one_record, ("one_record",), BROKERS),
+    Workload(latency, ("serial_p50", "end_to_end_p50"), BROKERS),
+    Workload(groups, ("group_first_confluent", "group_consumer_join"), BROKERS),
+    Workload(transactions, ("transactions", "commit_p50"), BROKERS),
+    Workload(transactions_many_partitions, ("many_partitions_p50",), BROKERS),
+    Workload(partitions, ("metadata_5000", "partitions_create"), BROKERS, warm=False, once=True),
+    Workload(fan_out, ("fan_out_4", "fan_out_16"), BROKERS),
+    Workload(connections, ("connections",), BROKERS),
 )

@@ -2,9 +2,27 @@
 
 from __future__ import annotations
 
-from bench.page import BEGIN, DOCS, END, markdown
+from bench.harness import Results, add_round, as_json
+from bench.measures import FAR_CELERY, FAR_KAFKA, FAR_REDIS, FAR_WORKER
+from bench.page import BEGIN, DOCS, END, distance_section, markdown, newest_distance
+from bench.runs import Sample
+from bench.workloads import distance
 
 
 def test_the_page_has_the_newest_results() -> None:
     shown = DOCS.read_text().partition(BEGIN)[2].partition(END)[0]
     assert shown.strip() == markdown(), "docs/internals/benchmarks.md is out of date: python -m bench --docs"
+
+
+def test_the_table_with_a_distance_names_it_and_compares_each_row_with_its_own_baseline() -> None:
+    results: Results = {}
+    values = {FAR_REDIS: 2.0, FAR_WORKER: 8.0, FAR_KAFKA: 4.0, FAR_CELERY: 6.0}
+    for workload in distance.ALL:
+        found = {each: dict.fromkeys(workload.measures, Sample(values[each])) for each in workload.contenders}
+        found.get(FAR_KAFKA, {}).pop("distance_count_p50", None)
+        add_round(results, workload, found)
+    text = "\n".join(distance_section(newest_distance([{"measures": as_json(results)}])))
+    assert "round trip is 2.00 ms" in text
+    assert "| a handler with `to=` | Kafka: 4/s | 2/s | 0.50 | 8/s | **2.00** |" in text
+    assert "| from send to start, p50 | Celery: 6.0 ms | 2.0 ms | **3.00** | 8.0 ms | 0.75 |" in text
+    assert "| from send to its result, p50 |  | 2.0 ms |  |  |  |" in text
