@@ -22,13 +22,14 @@ class PendingOffsets:
 
     async def commit(
         self, group: str, commits: Sequence[Commit], producer_id: int, transactional_id: str, number: int, *,
-        member_id: str = "", epoch: int = -1, instance_id: str | None = None,
+        member_id: str = "", epoch: int = -1, instance_id: str | None = None, unchecked: bool = False,
     ) -> list[KafkaError | None]:  # fmt: skip
         """Store offsets in the transaction with this number. Errors as `Offsets.commit`, but no REBALANCE_IN_PROGRESS.
 
         INVALID_TXN_STATE: the transaction has ended. CONCURRENT_TRANSACTIONS: an older one has not ended here.
+        `unchecked`: the number can be outdated. Then a group that does not know the producer rejects it.
         """
-        words = b"%016x %d %s" % (producer_id, number, transactional_id.encode())
+        words = b"%016x %d%s %s" % (producer_id, number, b"?" * unchecked, transactional_id.encode())
         return await self._offsets.commit(
             group, commits, member_id=member_id, epoch=epoch, instance_id=instance_id, transaction=words
         )

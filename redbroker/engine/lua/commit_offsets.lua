@@ -12,7 +12,7 @@
 -- `transaction` is empty, or "<producer id> <number> <transactional id>": then the offsets are pending until the
 -- transaction ends (end_offsets.lua). As in Kafka, such a commit may omit the member, and a rebalance does not matter.
 -- Its time is never before that of the stored offset, although the clock of a new master may be behind. Otherwise
--- end_offsets.lua would drop it.
+-- end_offsets.lua would drop it. A question mark after the number says that it can be outdated.
 --
 -- The commit time is inserted between `before` and `after`, the two parts of a JSON entry. `first` is 1 if the group
 -- had no value and no offsets; then the caller adds it to the list of groups.
@@ -92,7 +92,10 @@ if transaction == '' then
   return first
 end
 
-local producer, number, name = string.match(transaction, '^(%x+) (%d+) (.*)$')
+local producer, number, unchecked, name = string.match(transaction, '^(%x+) (%d+)(%??) (.*)$')
+if unchecked == '?' and redis.call('HEXISTS', offset_transactions, producer) == 0 then
+  return reject('INVALID_TXN_STATE', 'the group may have forgotten that the transaction has ended')
+end
 local found, rejected = find_transaction(offset_transactions, producer, tonumber(number))
 if rejected then return rejected end
 if found == 'ended' then return reject('INVALID_TXN_STATE', 'the transaction has ended') end

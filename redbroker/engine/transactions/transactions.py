@@ -81,7 +81,7 @@ FINISH_S = 2.0
 """How long other requests wait for missing markers."""
 STORE_S = 0.1
 ADDED_S = 1.0
-"""For how long the cache shows that a transaction has a group. Groups can forget that a transaction has ended."""
+"""For how long the cache shows that a transaction has a group. After a restore, a group can lack its marker."""
 FORGOTTEN_MS = 1_000
 """How long Redis keeps a transactional id that is not used again."""
 CLOSE_S = 1.0

@@ -77,7 +77,7 @@ class TransactionalWrites:
         )  # fmt: skip
         if number is None and (known := self._transactions.just_added(name, producer, group)) is not None:
             try:
-                return await commit(known)
+                return await commit(known, unchecked=True)
             except KafkaError as error:  # the number can be outdated, and errors of the transaction come first
                 if error.retriable and error.code not in OUTDATED:
                     raise

@@ -69,7 +69,7 @@ async def test_a_producer_that_is_fenced_while_it_commits_offsets_learns_that_it
 async def test_offsets_never_join_the_transaction_that_a_worker_remembers(
     valkey: Server, meanwhile: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("redbroker.engine.transactions.transactions.ADDED_S", 0 if meanwhile == "forgotten" else 600)
+    monkeypatch.setattr("redbroker.engine.transactions.transactions.ADDED_S", 600)
     async with engine_on(valkey) as old, engine_on(valkey) as new:
         await old.topics.create("orders", 1, {})
         producer = await old.transactions.init_producer("shop", 60_000)
