@@ -9,6 +9,7 @@ A later version may add keys, and items at the end of a row. Kafka's clients and
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -51,6 +52,7 @@ async def functions_of(engine: Engine, queue: str) -> list[dict[str, Any]]:
     """The attempts of the last hour by function. `per_minute` is for the last five to ten minutes."""
     now_ms, periods = await engine.activity.now_ms(queue), defaultdict[str, list[Period]](list)
     for report in (await engine.activity.read(queue, "functions")).values():
+        await asyncio.sleep(0)
         for row in orjson.loads(report.text):
             if (each := Period(*row[: len(Period._fields)])).start_ms > now_ms - HOUR_MS - PERIOD_MS:
                 periods[each.function].append(each)

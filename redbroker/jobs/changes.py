@@ -18,6 +18,7 @@ from redbroker.base.types import ConsumerRecord
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.delayed import DelayedRecord, Place, new_id, own_key
 from redbroker.engine.shares.results import TTL_MS
+from redbroker.jobs.batches import jobs_in
 from redbroker.jobs.origin import Origin, no_result
 from redbroker.jobs.records import (
     ID,
@@ -30,7 +31,7 @@ from redbroker.jobs.records import (
     wants_result,
 )
 from redbroker.jobs.repeated import repeated
-from redbroker.wire.records import build_batch, decode_batch, iter_records, read_header, read_payload
+from redbroker.wire.records import build_batch, iter_records, read_header, read_payload
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -42,8 +43,6 @@ STORE_S = 60.0
 """Calls that fail are not repeated for longer. After two minutes, a job could be stored twice."""
 RECORD = re.compile(r"(.+):(\d{1,9}):(\d{1,18})", re.ASCII)
 AT_ONCE = 200
-THREAD_BYTES = 65_536
-"""A larger batch, or a compressed one, would block a worker while it is decoded."""
 CLIENT_BYTES_MAX = 300_000
 """The batches of the SDK are smaller, unless they have one large job."""
 
@@ -224,21 +223,17 @@ class QueueChanges:
 
     async def _read(self, topic: Topic, number: int, offset: int) -> FoundJob | None:
         """The job at an offset. None if there is none."""
-        [result] = await self._engine.log.read([Read(topic, number, offset, 1)], max_bytes=1)
+        [result] = await self._engine.log.read([read := Read(topic, number, offset, 1)], max_bytes=1)
         if isinstance(result, KafkaError) and result.code is ErrorCode.OFFSET_OUT_OF_RANGE:
             return None
-        for stored in raised(result).batches[:1]:
-            header, shape = read_header(stored.batch), (ConsumerRecord, (topic.name, number), (stored.leader_epoch,))
-            bytes_max = self._engine.settings.frame_bytes_max
-            decode = partial(decode_batch, stored.batch, header, stored.base_offset, shape, bytes_max=bytes_max)
-            is_large = header.codec or header.nbytes > THREAD_BYTES
-            if self._results is not self._engine.results:  # for a client, whose quota does not count threads
-                try:
-                    read_payload(stored.batch, header, CLIENT_BYTES_MAX)
-                except KafkaError:
-                    return None  # the mark in its result stops the job when it begins
-                is_large = False
-            for record in () if header.control else await asyncio.to_thread(decode) if is_large else decode():
+        batches = raised(result).batches[:1]
+        if batches and self._results is not self._engine.results:  # a request of a client can have many such calls
+            try:
+                read_payload(batches[0].batch, read_header(batches[0].batch), CLIENT_BYTES_MAX)
+            except KafkaError:
+                return None  # the mark in its result stops the job when it begins
+        for _, jobs in jobs_in(self._engine, read, batches):
+            for record in raised(jobs):
                 if record.offset == offset:
                     return FoundJob(topic, record, raised(result).leader_epoch)
         return None

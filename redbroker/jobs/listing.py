@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pydantic_core import from_json, to_json
@@ -28,9 +28,10 @@ from redbroker.engine.shares.delayed import APPENDED, Place
 from redbroker.engine.shares.reader import is_hidden
 from redbroker.engine.shares.shares import HeldRange
 from redbroker.jobs.activity import record_key, running_of
+from redbroker.jobs.batches import jobs_in
 from redbroker.jobs.changes import RECORD, QueueChanges
 from redbroker.jobs.records import ID, OWN_ID, PRIORITIES, id_of, level_names, unique_of
-from redbroker.wire.records import decode_batch, iter_records, read_header
+from redbroker.wire.records import iter_records
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -154,23 +155,19 @@ class Listing:
                 return None
             if not (batches := (found := raised(result)).batches):
                 return None
-            records = {
-                each.offset: each
-                for stored in batches if not is_hidden(stored, found.aborted)
-                for each in self._decoded(read, stored.batch, range(stored.base_offset, stored.next_offset))
-            }  # fmt: skip
-            self._read = share, range(offset, batches[-1].next_offset), records
+            records = dict[int, ConsumerRecord]()
+            for stored, jobs in jobs_in(self._engine, read, batches):
+                end = stored.next_offset
+                if is_hidden(stored, found.aborted):
+                    continue
+                if isinstance(jobs, KafkaError):
+                    first, text = max(offset, stored.base_offset), f"Its batch cannot be read: {jobs}".encode()
+                    for at in range(first, end := min(end, first + LIMIT_MAX)):
+                        records[at] = ConsumerRecord(read.topic.name, read.partition, at, -1, None, text)
+                else:
+                    records |= {each.offset: each for each in jobs}
+            self._read = share, range(offset, end), records
         return self._read[1:]
-
-    def _decoded(self, read: Read, batch: bytes, offsets: range) -> Iterator[ConsumerRecord]:
-        place, bytes_max = (read.topic.name, read.partition), self._engine.settings.frame_bytes_max
-        try:
-            shape = ConsumerRecord, place, (-1,)
-            yield from decode_batch(batch, read_header(batch), offsets.start, shape, bytes_max=bytes_max)
-        except KafkaError as error:
-            text = f"Its batch cannot be read: {error}".encode()
-            first = max(read.offset, offsets.start)
-            yield from (ConsumerRecord(*place, at, -1, None, text) for at in range(first, offsets.stop))
 
     async def _beside_log(self, after_ms: int, after_id: str) -> AsyncIterator[Found]:
         delayed = self._engine.delayed

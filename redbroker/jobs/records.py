@@ -10,7 +10,7 @@ from pydantic_core import from_json
 from redbroker.base.durations import MAX_MS
 from redbroker.base.types import ConsumerRecord, record_name
 from redbroker.engine.shares.delayed import ID_CHARACTERS
-from redbroker.engine.shares.results import TTL_MS
+from redbroker.engine.shares.results import TTL_MS, digest
 from redbroker.wire.records import Record
 
 HEADERS = ID, RESULT, UNIQUE = "job-id", "job-result", "job-unique"
@@ -35,6 +35,11 @@ def id_of(record: ConsumerRecord) -> str:
         if name == ID and value is not None:
             return value.decode(errors="replace")
     return record_name(record.topic, record.partition, record.offset)
+
+
+def state_id(id: str) -> str:
+    """The id for the state of a job. If another producer has chosen `id`, no app can ask for this state."""
+    return id if OWN_ID.fullmatch(id) else digest("header " + id)
 
 
 def wants_result(record: ConsumerRecord | Record) -> bool:

@@ -183,14 +183,14 @@ class RedisStore:
         self, id: str, lock_ms: int = -1, delay_ms: int = 0, error: str | None = None, data: bytes = b""
     ) -> bool:
         fields = ({"progress": data} if data else {}) | ({} if error is None else {"error": error.encode()})
-        return await self._results.note(id, lock_ms=lock_ms, delay_ms=delay_ms, **fields)
+        return await self._results.note(id, self._queue, lock_ms=lock_ms, delay_ms=delay_ms, **fields)
 
     async def wait_for_cancel(self, id: str) -> None:
-        await self._results.wait_for_cancel(id)
+        await self._results.wait_for_cancel(id, self._queue)
 
     async def end(self, id: str, level: str, keep_ms: int, data: bytes) -> None:
         value = data or no_result(id, self._queue, "cancelled")
-        await self._results.store(id, value, keep_ms, cancelled=not data, topic=level)
+        await self._results.store(id, value, keep_ms, cancelled=not data, topic=level, queue=self._queue)
 
     async def acknowledge(
         self, topic: Topic, number: int, member: str, limits: tuple[int, int], endings: Sequence[Ending]

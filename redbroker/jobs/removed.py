@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import ConsumerRecord, portions
+from redbroker.base.types import portions
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.engine.shares.shares import AT_ONCE
+from redbroker.jobs.batches import jobs_in
 from redbroker.jobs.origin import Origin, no_result
 from redbroker.jobs.records import OWN_ID, id_of, wants_result
-from redbroker.wire.records import decode_batch, read_header
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -30,17 +29,15 @@ DELETED_MAX = 2_000
 async def ids_in(engine: Engine, topic: Topic, number: int, offsets: Sequence[int]) -> list[str]:
     """The ids of the jobs with `result=` at these sorted offsets, as far as they can be read."""
     found, wanted, at = list[str](), set(offsets), 0
-    shape, most = (ConsumerRecord, (topic.name, number), (-1,)), engine.settings.frame_bytes_max
     while at < len(offsets):
-        [result] = await engine.log.read([Read(topic, number, offsets[at], READ_BYTES)], max_bytes=READ_BYTES)
+        [result] = await engine.log.read([read := Read(topic, number, offsets[at], READ_BYTES)], max_bytes=READ_BYTES)
         if isinstance(result, KafkaError) or not result.batches:
             break
-        for each in result.batches:
-            if (after := bisect_left(offsets, each.next_offset, at)) > at:
-                with contextlib.suppress(KafkaError):
-                    jobs = decode_batch(each.batch, read_header(each.batch), each.base_offset, shape, bytes_max=most)
-                    found += [id_of(job) for job in jobs if job.headers and job.offset in wanted and wants_result(job)]
-            at = after
+        for stored, jobs in jobs_in(engine, read, result.batches):
+            if not isinstance(jobs, KafkaError):
+                found += [id_of(job) for job in jobs if job.headers and job.offset in wanted and wants_result(job)]
+            if (at := bisect_left(offsets, stored.next_offset, at)) == len(offsets):
+                break
     return found
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from redbroker.base.background import Tasks
 from redbroker.base.errors import KafkaError
-from redbroker.jobs.records import id_of, result_ms
+from redbroker.jobs.records import id_of, result_ms, state_id
 from redbroker.jobs.repeated import repeated
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class Attempt:
 
     def __init__(self, store: QueueStore, queue: QueueOptions, record: ConsumerRecord) -> None:
         self._store, self._queue = store, queue
-        self._id, self._keep_ms, self._topic = id_of(record), result_ms(record), record.topic
+        self._id, self._keep_ms, self._topic = state_id(id_of(record)), result_ms(record), record.topic
         self._loop, self._tasks = asyncio.get_running_loop(), Tasks()
         self._progress: bytes | None = None  # the last report; any thread sets it
         self._stored: bytes | None = None

@@ -12,6 +12,7 @@ from redbroker.admin.queues import RIGHTS, rights_for
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.queue_calls import charge_schedule
 from redbroker.security.rights import Right
 
 API = api(
@@ -41,4 +42,6 @@ async def change_queue(request: Any, ctx: RequestContext) -> Any:
     await ctx.engine.topics.reload()
     for right, name in rights_for(request.change, request.queue, ctx.engine.topics.all()):
         ctx.require(right, name)
+    if request.change == "run":
+        await charge_schedule(request.queue, request.job, ctx)
     return API.Response(outcome=await ctx.cluster.change_queue(request.queue, request.change, request.job))

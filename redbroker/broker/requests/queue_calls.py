@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
+import asyncio
 from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise
@@ -17,9 +17,10 @@ from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.broker.quotas import overdrawn
 from redbroker.engine.keys import ResultKeys
 from redbroker.engine.metadata.topic import Topic
+from redbroker.engine.shares.results import digest, second_id
 from redbroker.jobs.call_format import format_of
 from redbroker.jobs.changes import QueueChanges
-from redbroker.jobs.records import OWN_ID, level_names
+from redbroker.jobs.records import level_names, state_id
 from redbroker.jobs.redis_store import RedisStore
 from redbroker.jobs.store import Ms, Text
 from redbroker.security.quota_rates import PAUSE_S_MAX
@@ -78,12 +79,13 @@ class OwnResults:
         """See `Results.read`."""
         read = partial(self._results.read, brief=brief)
         ctx, queue, job = self._ctx, self._queue, await read(id)
-        if job is not None and not queue:
-            is_seen = job.queue and any(ctx.allows(each, job.queue, quiet=True) for each in (*READER, *SENDER))
-            if not (queue := job.queue if is_seen else await self._results.queue_of(self._of_user(id)) or ""):
+        if not queue:
+            queue = job.queue if job else ""
+            is_seen = queue and any(ctx.allows(each, queue, quiet=True) for each in (*READER, *SENDER))
+            if not (queue := queue if is_seen else await self._results.queue_of(self._of_user(id)) or ""):
                 return None
             require(ctx, READER, queue)
-        return job if job is None or job.queue == queue else await read(digest(f"queue {id} {queue}"))
+        return job if job and job.queue == queue else await read(second_id(id, queue))
 
     def _of_user(self, id: str) -> str:
         return digest(f"user {id} {self._ctx.session.principal}")
@@ -93,14 +95,15 @@ class OwnResults:
 
     async def _change(self, name: str, id: str, *args: Any, **fields: Any) -> Any:
         """The scripts also write into a full Redis. There, jobs must end, but get no new key and no progress."""
-        ctx, results, key = self._ctx, self._results, id
-        if (owner := await results.queue_of(id)) not in (None, self._queue):
-            owner = await results.queue_of(key := digest(f"queue {id} {self._queue}"))
+        ctx, results, key, second = self._ctx, self._results, id, second_id(id, self._queue)
+        job, other = await asyncio.gather(results.read(id, brief=True), results.read(second, brief=True))
+        if job.queue != self._queue if job else other:  # the second key stays when the first one expires
+            key, job = second, other
         if rejection := ctx.engine.pressure.rejection(ResultKeys(ctx.settings.key_prefix, key).result):
-            fields.pop("progress", None)
-        if owner is None:
-            if rejection and name == "register":
+            if name == "register":
                 raise rejection
+            fields.pop("progress", None)
+        if job is None:
             if rejection or name == "cancel":
                 return None if name == "store" else name == "begin"
             if key != id and await results.queue_of(self._of_user(id)) is None:
@@ -111,11 +114,6 @@ class OwnResults:
             return await getattr(results, name)(key, *args, **fields)
         except KafkaError as error:
             raise KafkaError(error.code, error.message.replace(key, id)) from None
-
-
-def digest(text: str) -> str:
-    """An id that no sender creates."""
-    return hashlib.sha256(text.encode()).hexdigest()
 
 
 async def run(call: Any, ctx: RequestContext) -> bytes:
@@ -151,12 +149,21 @@ async def run(call: Any, ctx: RequestContext) -> bytes:
             quotas.use(quota, nbytes, ctx)
 
 
+async def charge_schedule(queue: str, name: str, ctx: RequestContext) -> None:
+    """A schedule will send one more job: count it for the quota of the client."""
+    for topic in QueueChanges(ctx.engine, queue).topics:
+        if schedule := await ctx.engine.delayed.find_schedule(topic, name):
+            if ctx.broker.quotas.exceeded(PRODUCER_BYTES, ctx) and ctx.throttle_ms >= PAUSE_S_MAX * 1000:
+                raise overdrawn(PRODUCER_BYTES)
+            ctx.broker.quotas.use(PRODUCER_BYTES, len(schedule.batch), ctx)
+
+
 async def arguments_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> dict[str, Any]:
     """The checked arguments. Raises ValueError or KafkaError."""
     name, data, (types, model, _) = call.call, bytes(call.data or b""), format_of(call.call)
     given = vars(model.model_validate_json(bytes(call.arguments)))
-    if "id" in given and not OWN_ID.fullmatch(given["id"]):
-        given["id"] = digest("header " + given["id"])  # another producer has chosen it, and no app can ask for it
+    if "id" in given:
+        given["id"] = state_id(given["id"])
     if "topic" in types:
         given["topic"], place = None, (call.topic_id, given.get("number", 0))
         if call.topic_id.int or types["topic"] is Topic:
@@ -170,6 +177,8 @@ async def arguments_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) 
         data = checked_batch(given["topic"], data, given.get("due_ms") or int(time() * 1000) + given.get("delay_ms", 0))
     elif len(data) > (most := RESULT_BYTES_MAX if name == "end" else PROGRESS_BYTES_MAX):
         raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, f"The data of {name} can have at most {most:,} bytes.")
+    elif name == "register" and len(orjson.dumps(data.decode(errors="replace"))) > 2 * len(data) + 2:
+        raise ValueError("The call of a job is JSON.")
     elif name == "end" and given["level"] not in level_names(call.queue):
         raise ValueError("The level is no topic of the queue.")
     elif name == "create" and await ctx.engine.topics.find(call.queue) is None:

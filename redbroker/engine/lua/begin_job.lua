@@ -6,8 +6,9 @@
 -- KEYS     result
 -- ARGV     queue attempt lock_ms:int ttl_ms:int keep_ms:int if_cancelled held:int
 -- RETURNS  cancelled
--- USES     clock share_ranges allow_when_full expire
+-- USES     clock share_ranges allow_when_full expire other_queue
 
+if is_of_other_queue(result, queue) then return OTHER_QUEUE end
 local value, cancel, sent = unpack(redis.call('HMGET', result, 'value', 'cancel', 'sent'))
 allow_when_full(result) -- finished jobs leave Redis
 if cancel then

@@ -4,13 +4,15 @@
 -- not run any more; with -1, this does not change. A job that has a result expires with it, a cancelled one not yet.
 --
 -- KEYS     result
--- ARGV     lock_ms:int ttl_ms:int held:int
+-- ARGV     queue lock_ms:int ttl_ms:int held:int
 -- REST     field content
 -- RETURNS  cancelled
--- USES     clock allow_when_full expire
+-- USES     clock allow_when_full expire other_queue
 
+if is_of_other_queue(result, queue) then return OTHER_QUEUE end
 local value, cancel = unpack(redis.call('HMGET', result, 'value', 'cancel'))
 allow_when_full(result) -- finished jobs leave Redis
+if queue ~= '' then redis.call('HSET', result, 'queue', queue) end
 if #ARGV >= REST then redis.call('HSET', result, unpack(ARGV, REST)) end
 if lock_ms >= 0 then
   redis.call('HSET', result, 'until', string.format('%.0f', lock_ms > 0 and clock() + lock_ms or 0))

@@ -7,10 +7,11 @@
 -- stands for it.
 --
 -- KEYS     result
--- ARGV     value ttl_ms:int cancelled:int held:int
+-- ARGV     queue value ttl_ms:int cancelled:int held:int
 -- RETURNS  done
--- USES     share_ranges allow_when_full expire
+-- USES     share_ranges allow_when_full expire other_queue
 
+if is_of_other_queue(result, queue) then return OTHER_QUEUE end
 local stored = string.sub(value, 1, 1) == '!' and redis.call('HGET', result, 'value')
 if stored and string.sub(stored, 1, 1) == '=' then value = stored end
 if #value <= 4096 then allow_when_full(result) end

@@ -5,9 +5,11 @@ No job depends on it. So it has limits, expires, is not stored while Redis is to
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from redbroker.base.types import portions
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.scripts import script
 
@@ -15,11 +17,15 @@ if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.storage import Storage
 
+log = logging.getLogger(__name__)
+
 Part = Literal["functions", "running", "errors"]
 LIMITS: Mapping[Part, tuple[int, int]] = {
     "functions": (3_900_000, 1_000), "running": (3_900_000, 1_000), "errors": (7 * 86_400_000, 5_000),
 }  # fmt: skip
 """For how many ms a part keeps a text, and how many it keeps."""
+AT_ONCE: Mapping[Part, int] = {"functions": 10, "running": 100, "errors": 1_000}
+READ_BYTES_MAX = 16 << 20
 
 
 class Report(NamedTuple):
@@ -44,14 +50,16 @@ class Activity:
         await self._storage.run(script("store_activity"), (keys.head, *keys.activity(part)), words)
 
     async def read(self, queue: str, part: Part, names: Sequence[str] | None = None) -> dict[str, Report]:
-        """The texts with these names, or all."""
-        key, _ = GroupKeys(self._prefix, queue).activity(part)
+        """The texts with these names, or all. Beyond `READ_BYTES_MAX`, the last or oldest ones are missing."""
+        (key, times), values = GroupKeys(self._prefix, queue).activity(part), list[bytes | None]()
         if names is None:
-            found = await self._storage.call(key, "HGETALL", key)
-            names, values = [each.decode() for each in found[::2]], found[1::2]
-        else:
-            values = await self._storage.call(key, "HMGET", key, *names) if names else []
-        parts = {name: value.partition(b" ") for name, value in zip(names, values, strict=True) if value}
+            names = [each.decode() for each in await self._storage.call(key, "ZRANGE", times, 0, -1)][::-1]
+        for some in portions(names, AT_ONCE[part]):
+            if sum(len(each or b"") for each in values) > READ_BYTES_MAX:
+                log.warning("Queue %r: only %d of %d reports on %s are read", queue, len(values), len(names), part)
+                break
+            values += await self._storage.call(key, "HMGET", key, *some)
+        parts = {name: value.partition(b" ") for name, value in zip(names, values, strict=False) if value}
         return {name: Report(int(time_ms), text) for name, (time_ms, _, text) in parts.items()}
 
     async def now_ms(self, queue: str) -> int:

@@ -224,13 +224,16 @@ class Delayed:
     # --- schedules -----------------------------------------------------------------------------------------------
 
     async def schedules(self, topic: Topic) -> dict[str, Schedule]:
-        """The schedules of a topic by name."""
-        key = self._keys(topic, 0).schedules
-        found = await self._storage.call(key, "HGETALL", key)
-        return {name.decode(): Schedule.unpack(value) for name, value in zip(found[::2], found[1::2], strict=True)}
+        """The schedules of a topic by name, without their batches."""
+        key, found = self._keys(topic, 0).schedules, dict[str, Schedule]()
+        for names in portions(await self._storage.call(key, "HKEYS", key), NEXT_AT_ONCE):
+            for name, value in zip(names, await self._storage.call(key, "HMGET", key, *names), strict=True):
+                if value:
+                    found[name.decode()] = Schedule.unpack(value)._replace(batch=b"")
+        return found
 
     async def next_schedules(self, topic: Topic) -> dict[str, Schedule]:
-        """The same for a limited number and size."""
+        """Those that are due first, with their batches: a limited number and size."""
         keys, call, found = self._keys(topic, 0), self._storage.call, dict[str, Schedule]()
         for names in portions(await call(keys.schedules, "ZRANGE", keys.schedule_times, 0, NEXT_MAX - 1), NEXT_AT_ONCE):
             values = await call(keys.schedules, "HMGET", keys.schedules, *names)

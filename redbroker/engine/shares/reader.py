@@ -423,6 +423,7 @@ class ShareReader:
         try:
             if at_once and source.last:
                 end, epoch = source.next_offset + self._announced(source), source.last[1].leader_epoch
+                source.due_s = now_s  # the read can find more records, which no announcement shows to other members
                 _, found = await asyncio.gather(read(), acquire(end=end, announced_epoch=epoch))
                 new = source.new
             else:
@@ -451,7 +452,8 @@ class ShareReader:
         if dead := [each for each in found.ranges if each.dead]:
             self._on_dead(source.share, dead)
         ranges = sorted(each for each in found.ranges if not each.dead)
-        return await self._deliver(source, ranges, new, max_bytes, limits, committed) if ranges else failed.get(source)
+        delivery = await self._deliver(source, ranges, new, max_bytes, limits, committed) if ranges else None
+        return delivery or failed.get(source)
 
     async def _deliver(
         self, source: Source, ranges: Sequence[AcquiredRange], new: Span, max_bytes: int, limits: ShareLimits,

@@ -3,14 +3,15 @@
     note ─► begin ─► note, while it runs ─► store ─► Redis keeps the result for an hour ─► wait, read
       └── cancel ──┴── wait_for_cancel
 
-All calls can be repeated.
+All calls can be repeated. If a job has the id of a job of another queue, its state gets the key of `second_id`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+import hashlib
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -37,9 +38,20 @@ CANCEL_CHECK_S = 5.0
 CHECK_S, CHECK_S_MAX = 1.0, 5.0
 """When `wait` first asks whether a result can still come. Then each time is twice as long."""
 RETRY_S = 0.2
+OTHER_QUEUE = -1
 LAST_CALL_S = 1.0
 """Time limit of a call that begins at the end of the wait."""
 Ask = Callable[[], Awaitable[bytes | None]]
+
+
+def digest(text: str) -> str:
+    """An id that no sender creates."""
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def second_id(job_id: str, queue: str) -> str:
+    """The id for the state of a job, if a job of another queue has `job_id`."""
+    return digest(f"queue {job_id} {queue}")
 
 
 async def nothing() -> None:
@@ -89,29 +101,33 @@ class Results:
 
     async def register(self, job_id: str, queue: str, sent: bytes, delay_ms: int, *, topic: str) -> None:
         """Store what the sender knows of a job that can start in `delay_ms`."""
-        words = -1, UNFINISHED_MS + delay_ms, self._held(job_id), "queue", queue, "sent", sent
-        await self._write(job_id, topic, "change_job", *words)
+        words = -1, UNFINISHED_MS + delay_ms
+        await self._change(job_id, queue, topic, "change_job", lambda id: (*words, self._held(id), "sent", sent))
 
     async def begin(
         self, job_id: str, queue: str, attempt: int, *, lock_ms: int, keep_ms: int, if_cancelled: bytes
     ) -> bool:
         """An attempt begins. Returns False if the job was cancelled; then `if_cancelled` is its result."""
-        words = queue, attempt, lock_ms, UNFINISHED_MS, keep_ms, if_cancelled, self._held(job_id)
-        return not await self._storage.run(script("begin_job"), (self._key(job_id),), words)
+        words = attempt, lock_ms, UNFINISHED_MS, keep_ms, if_cancelled
+        return not await self._change(job_id, queue, "", "begin_job", lambda id: (*words, self._held(id)))
 
-    async def note(self, job_id: str, *, lock_ms: int = -1, delay_ms: int = 0, **fields: str | bytes) -> bool:
+    async def note(
+        self, job_id: str, queue: str = "", *, lock_ms: int = -1, delay_ms: int = 0, **fields: str | bytes
+    ) -> bool:
         """Store fields of a job that can start in `delay_ms`. Returns whether it should be cancelled.
 
         `lock_ms`: from now on, it counts as running for so long.
         """
-        words = lock_ms, UNFINISHED_MS + delay_ms, self._held(job_id), *chain(*fields.items())
-        return bool(await self._storage.run(script("change_job"), (self._key(job_id),), words))
+        words, rest = (lock_ms, UNFINISHED_MS + delay_ms), [*chain(*fields.items())]
+        return bool(await self._change(job_id, queue, "", "change_job", lambda id: (*words, self._held(id), *rest)))
 
     async def store(
-        self, job_id: str, value: bytes, keep_ms: int = TTL_MS, *, cancelled: bool = False, topic: str = ""
-    ) -> None:
+        self, job_id: str, value: bytes, keep_ms: int = TTL_MS, *, cancelled: bool = False, topic: str = "",
+        queue: str = "",
+    ) -> None:  # fmt: skip
         """Store a result. A later one replaces it, but no error replaces a success."""
-        await self._write(job_id, topic, "store_result", value, keep_ms, int(cancelled), self._held(job_id, keep_ms))
+        words = value, keep_ms, int(cancelled)
+        await self._change(job_id, queue, topic, "store_result", lambda id: (*words, self._held(id, keep_ms)))
 
     async def cancel(self, job_id: str, if_cancelled: bytes, *, topic: str = "") -> bool:
         """Cancel a job, or notify the process that runs it. Returns False if it is unknown, or has a result."""
@@ -139,16 +155,19 @@ class Results:
         key = self._key(job_id)
         if queue := await self._storage.call(key, "HGET", key, "queue"):
             return str(queue.decode())
-        return None if (job := await self.read(job_id)) is None else job.queue
+        return None if (job := await self.read(job_id, brief=True)) is None else job.queue
 
-    async def wait_for_cancel(self, job_id: str) -> None:
+    async def wait_for_cancel(self, job_id: str, queue: str) -> None:
         """Return when a job should be cancelled. While Redis is unreachable, the wait continues."""
         key = self._key(job_id)
-        self._announcements.watch(key)
         while True:
+            self._announcements.watch(key)
             counter = self._announcements.counter(key)
             with contextlib.suppress(KafkaError):
-                if await self._storage.call(key, "HEXISTS", key, "cancel"):
+                owner, cancel = await self._storage.call(key, "HMGET", key, "queue", "cancel")
+                if owner not in (None, queue.encode()):
+                    key, counter = self._key(second_id(job_id, queue)), 0
+                elif cancel:
                     return
             await self._announcements.wait({key: counter}, 1, CANCEL_CHECK_S)
 
@@ -194,6 +213,15 @@ class Results:
             if found is not None or (left_s := end_s - now_s()) <= 0:
                 return found
             await self._announcements.wait({key: counter}, 1, min(left_s, max(0.0, check_s - now_s())))
+
+    async def _change(
+        self, job_id: str, queue: str, topic: str, operation: str, words: Callable[[str], Sequence[Argument]]
+    ) -> Any:
+        """Run a script that compares the queue. `words` returns its other arguments for an id."""
+        if (reply := await self._write(job_id, topic, operation, queue, *words(job_id))) != OTHER_QUEUE:
+            return reply
+        second = second_id(job_id, queue)
+        return await self._write(second, topic, operation, queue, *words(second))
 
     async def _write(self, job_id: str, topic: str, operation: str, *args: Argument) -> Any:
         key = self._key(job_id)

@@ -9,8 +9,11 @@ import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import call_queues, change_queue
+from redbroker.engine.keys import ResultKeys
 from redbroker.engine.log.log import Append
 from redbroker.jobs.call_format import CALLS_MAX, JSON_BYTES_MAX, format_of
+from redbroker.jobs.listing import list_jobs
+from redbroker.jobs.redis_store import RedisStore
 from redbroker.jobs.store import Calls
 from redbroker.security.rights import Right
 from redbroker.wire.records import Record, build_batch
@@ -146,6 +149,7 @@ async def test_a_full_redis_gets_no_new_states(shop: Team, monkeypatch: pytest.M
     monkeypatch.setattr(shop.engine.pressure, "rejection", lambda key: KafkaError(ErrorCode.KAFKA_STORAGE_ERROR))
     found = [await shop.call(call, id="f" * 16) for call in ("register", "begin", "note", "end", "read")]
     assert found == [ErrorCode.KAFKA_STORAGE_ERROR, True, False, None, None], "but the job can run and end"
+    assert await shop.call("register") is ErrorCode.KAFKA_STORAGE_ERROR
     assert [await shop.call(call) for call in ("begin", "note", "end")] == [True, False, None]
     job = await shop.engine.results.read(ID)
     assert job and (job.value, job.progress) == (b"=1", None)
@@ -183,3 +187,41 @@ async def test_the_time_of_a_call_counts_for_the_quota(shop: Team, monkeypatch: 
     monkeypatch.setattr("redbroker.broker.requests.queue_calls.check_report", lambda *_: time.sleep(0.2))
     await shop.call("report")
     assert shop.throttle_ms > 500
+
+
+async def test_a_service_on_redis_does_not_change_the_job_of_another_queue(worker: DirectWorker, shop: Team) -> None:
+    bank, store = await Team.of(worker, "bank"), RedisStore(worker.engine, "bank.jobs")
+    await shop.call("register", data=b"secret")
+    assert await shop.call("cancel")
+    before = (await shop.call("read"))[1:]
+    assert await store.begin(ID, 1, 60_000, 60_000) and not await store.note(ID, error="oh")
+    await store.end(ID, "bank.jobs", 60_000, b"=2")
+    assert (await shop.call("read"))[1:] == before
+    assert (own := (await bank.call("read"))[1:])[:3] == ["PTI=", "bank.jobs", None]
+    key = ResultKeys(worker.settings.key_prefix, ID).result
+    assert await worker.engine.storage.call(key, "DEL", key)  # as if it had expired
+    assert not await bank.call("cancel") and (await bank.call("read"))[1:] == own
+
+
+async def test_a_schedule_that_is_run_counts_for_the_quota(shop: Team) -> None:
+    await shop.call("schedule", data=a_batch(bytes(500_000)))
+    await shop.limit("producer_byte_rate", 1_000)
+    sent = [await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="run", job="daily") for _ in "12"]
+    assert sent[0].throttle_time_ms and sent[1].error_code and await shop.engine.delayed.count(shop.topic, 0) == 1
+
+
+async def test_a_worker_does_not_decode_a_huge_batch(shop: Team) -> None:
+    batches = a_batch(*[bytes(1 << 20)] * 3, codec="gzip"), a_batch(b"small")
+    await shop.engine.log.append([Append.of(shop.topic, 0, each) for each in batches], acks=1, timeout_ms=1_000)
+    rows = (await list_jobs(shop.engine, "shop.jobs", "waiting", after="", limit=10))["jobs"]
+    assert ["cannot be read" in each["arguments"] for each in rows] == [True, True, True, False]
+    refused = await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="cancel", job="shop.jobs:0:0")
+    assert "use --storage" in refused.error_message
+    assert (await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="empty", job="")).error_code == 0
+    assert not (await list_jobs(shop.engine, "shop.jobs", "waiting", after="", limit=10))["jobs"]
+
+
+async def test_operators_read_a_limited_amount_of_reports(shop: Team, caplog: pytest.LogCaptureFixture) -> None:
+    for member in range(45):
+        await shop.engine.activity.store("shop.jobs", "functions", {str(member): bytes(500_000)})
+    assert len(await shop.engine.activity.read("shop.jobs", "functions")) == 40 and "40 of 45" in caplog.text

@@ -197,7 +197,7 @@ async def test_each_time_of_a_schedule_is_used_once(engine: Engine, topic: Topic
     assert await waiting
     assert not await engine.delayed.schedule(topic, "report", nightly)
     assert await engine.delayed.schedule(topic, "report", nightly, nightly._replace(text="0 2 * * *"))
-    assert await engine.delayed.schedules(topic) == {"report": nightly}
+    assert await engine.delayed.next_schedules(topic) == {"report": nightly}
     fired = await asyncio.gather(*(engine.delayed.fire(topic, "report", nightly, 2000, a_record(7)) for _ in range(5)))
     assert sorted(fired) == [False] * 4 + [True]
     assert (await engine.delayed.schedules(topic))["report"].next_ms == 2000

@@ -1,0 +1,38 @@
+"""Decodes stored jobs for lists and changes. A worker decodes only so much that its other clients hardly wait."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import ConsumerRecord
+from redbroker.wire.record_set import decode_records
+from redbroker.wire.records import read_header, read_payload
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.log.log import Read, StoredBatch
+
+BYTES_MAX = 2 << 20
+"""Twice as much as the largest batch of Kafka's clients, with their defaults."""
+
+
+def jobs_in(
+    engine: Engine, read: Read, batches: Iterable[StoredBatch]
+) -> Iterator[tuple[StoredBatch, list[ConsumerRecord] | KafkaError]]:
+    """The first batches with their jobs, until they have `BYTES_MAX` after decompression."""
+    is_worker = engine.workers.node_id >= 0
+    most, left = BYTES_MAX if is_worker else engine.settings.frame_bytes_max, BYTES_MAX
+    for stored in batches:
+        shape = ConsumerRecord, (read.topic.name, read.partition), (stored.leader_epoch,)
+        try:
+            payload, append_ms = read_payload(stored.batch, header := read_header(stored.batch), most)
+            jobs = decode_records(payload, header.count, stored.base_offset, header.first_timestamp, append_ms, shape)
+        except KafkaError as error:
+            hint = " If it is too large for a worker, use --storage." if is_worker else ""
+            yield stored, KafkaError(error.code, f"{error.message.rstrip('.')}.{hint}")
+            return
+        yield stored, [] if header.control else jobs
+        if (left := left - len(payload)) <= 0:
+            return
