@@ -96,7 +96,7 @@ class Signature:
             first = first or problem
         self.named(args, kwargs)
         raise TypeError(
-            f"A worker would not call {self._name} with these arguments: {first}. Fix: pass values of the annotated"
+            f"A service would not call {self._name} with these arguments: {first}. Fix: pass values of the annotated"
             " types, or annotate the exact type. Else pass what JSON has: a list for a tuple, str(…) for a UUID. A type"
             " that is imported under TYPE_CHECKING counts as none."
         )

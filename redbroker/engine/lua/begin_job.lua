@@ -6,9 +6,9 @@
 -- KEYS     result
 -- ARGV     queue attempt lock_ms:int ttl_ms:int keep_ms:int if_cancelled held:int
 -- RETURNS  cancelled
--- USES     clock share_ranges allow_when_full expire other_queue
+-- USES     clock share_ranges allow_when_full expire
 
-if is_of_other_queue(result, queue) then return OTHER_QUEUE end
+if queue ~= '' and (redis.call('HGET', result, 'queue') or queue) ~= queue then return -1 end -- of another queue
 local value, cancel, sent = unpack(redis.call('HMGET', result, 'value', 'cancel', 'sent'))
 allow_when_full(result) -- finished jobs leave Redis
 if cancel then

@@ -7,9 +7,9 @@
 -- ARGV     queue lock_ms:int ttl_ms:int held:int
 -- REST     field content
 -- RETURNS  cancelled
--- USES     clock allow_when_full expire other_queue
+-- USES     clock allow_when_full expire
 
-if is_of_other_queue(result, queue) then return OTHER_QUEUE end
+if queue ~= '' and (redis.call('HGET', result, 'queue') or queue) ~= queue then return -1 end -- of another queue
 local value, cancel = unpack(redis.call('HMGET', result, 'value', 'cancel'))
 allow_when_full(result) -- finished jobs leave Redis
 if queue ~= '' then redis.call('HSET', result, 'queue', queue) end

@@ -9,9 +9,9 @@
 -- KEYS     result
 -- ARGV     queue value ttl_ms:int cancelled:int held:int
 -- RETURNS  done
--- USES     share_ranges allow_when_full expire other_queue
+-- USES     share_ranges allow_when_full expire
 
-if is_of_other_queue(result, queue) then return OTHER_QUEUE end
+if queue ~= '' and (redis.call('HGET', result, 'queue') or queue) ~= queue then return -1 end -- of another queue
 local stored = string.sub(value, 1, 1) == '!' and redis.call('HGET', result, 'value')
 if stored and string.sub(stored, 1, 1) == '=' then value = stored end
 if #value <= 4096 then allow_when_full(result) end

@@ -39,6 +39,7 @@ CHECK_S, CHECK_S_MAX = 1.0, 5.0
 """When `wait` first asks whether a result can still come. Then each time is twice as long."""
 RETRY_S = 0.2
 OTHER_QUEUE = -1
+"""The reply of a script if the id is that of a job of another queue. Any producer can write it into a header."""
 LAST_CALL_S = 1.0
 """Time limit of a call that begins at the end of the wait."""
 Ask = Callable[[], Awaitable[bytes | None]]
