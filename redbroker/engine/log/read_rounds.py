@@ -50,7 +50,8 @@ class ReadRounds:
                 room[master] = PART_BYTES
             parts[master][-1].append(reading)
             room[master] -= nbytes
-        await asyncio.gather(*(self._in_turns(master, some, results) for master, some in parts.items()))
+        work = [self._in_turns(master, some, results) for master, some in parts.items()]
+        await (work[0] if len(work) == 1 else asyncio.gather(*work))  # a task would begin an iteration later
 
     async def _in_turns(self, master: Address, parts: list[list[PartitionRead]], results: Results) -> None:
         turns = self._turns.setdefault(master, asyncio.Semaphore(PARTS_AT_ONCE))

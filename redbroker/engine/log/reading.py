@@ -44,6 +44,8 @@ ABORTED_MAX = 100
 """How many aborted transactions a read first asks for. More would cost more than the records are worth."""
 ABORTED_MORE = 10
 """Later requests of the same read ask for this many times more."""
+LARGE_BYTES = 131_072
+"""Of batches of this size, none is read only to see whether it fits. With 1 MB, each would be read twice."""
 
 
 class Read(NamedTuple):
@@ -91,7 +93,7 @@ class ReadResult(NamedTuple):
     """Batches from the requested offset on, and the state of the log. The first batch may begin before the offset.
 
     `written` is the number of bytes ever appended up to the high watermark; `Log.wait` compares it. `more`: there are
-    more records, but the next batch did not fit. `aborted` is sorted by offset, and empty unless `Read.committed`.
+    more records, but the next batch may not fit. `aborted` is sorted by offset, and empty unless `Read.committed`.
     `slices`: instead of `batches`, the records from this process's memory (`recent.py`), or from the bucket.
     `arriving`: the records are on their way from the bucket. When this future ends, read again.
     """
@@ -263,6 +265,8 @@ class PartitionRead:
                 self._aborted_reply = self._partitions.aborted(partition, self._aborted_from, count)
             if not self._unlisted:
                 nbytes = self._max_bytes - self._nbytes
+                if partition.batch_bytes >= LARGE_BYTES and not self._batches:
+                    nbytes = max(1, nbytes - partition.batch_bytes)
                 self._entries = self._partitions.entries(partition, self._offset, nbytes, fail_fast=True)
 
     async def receive(self) -> ReadResult | KafkaError | None:
@@ -387,7 +391,8 @@ class PartitionRead:
             self._batches.append(each)
             self._nbytes += nbytes
             self._offset = next_offset
-        return self._nbytes >= self._max_bytes
+        room, last = self._max_bytes - self._nbytes, len(self._batches[-1].batch) if self._batches else 0
+        return room <= 0 or (last >= LARGE_BYTES and last > room)
 
     def _aborted_here(self) -> list[AbortedTransaction] | None:
         """The aborted transactions that have records in the batches, sorted by their first offset.

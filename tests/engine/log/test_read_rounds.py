@@ -10,7 +10,7 @@ import pytest
 from redbroker.base.errors import KafkaError
 from redbroker.engine.log import read_rounds
 from redbroker.engine.log.log import Log, Read
-from tests.engine.log.logs import a_batch, a_topic, log_at, put
+from tests.engine.log.logs import a_batch, a_topic, get, log_at, put
 from tests.support.failures import paused
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -52,6 +52,15 @@ async def test_readers_near_the_end_need_one_round_trip(log: Log, monkeypatch: p
     pending = await watched(log, monkeypatch)
     await asyncio.gather(*(read_all(log, 128) for _ in range(4)))
     assert max(pending) == 4 * PARTITIONS
+
+
+async def test_large_batches_leave_redis_only_once(valkey: Server) -> None:
+    async with log_at(valkey) as log:
+        for _ in range(4):
+            await put(log, TOPIC, a_batch(size=900_000))
+        before = int(valkey.info("total_net_output_bytes"))
+        assert [(await get(log, TOPIC, offset)).more for offset in range(4)] == [True, True, True, False]
+        assert 4 * 900_000 < int(valkey.info("total_net_output_bytes")) - before < 5 * 900_000
 
 
 async def test_if_redis_hangs_parts_do_not_time_out_one_by_one(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
