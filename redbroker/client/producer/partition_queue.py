@@ -57,7 +57,7 @@ NO_PRODUCER = -1
 UNKNOWN_OFFSET = -1
 EPOCH_MAX = 32_767
 SEQUENCE_MASK = 0x7FFFFFFF
-WINDOW_BYTES_MIN, WINDOW_SHARE = 2 << 20, 16
+WINDOW_BYTES_MIN, WINDOW_SHARE = 4 << 20, 8
 """A window is this part of `buffer_bytes`, so that a producer far from its server can have a larger one."""
 
 TOPIC_CHANGED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
@@ -246,6 +246,7 @@ class PartitionQueue:
             state.retries.start(self._renew_id())
             return
         in_flight_max = config.max_in_flight if self._accepted else 1
+        before = self._in_flight
         for batch in tuple(self._queue):
             if batch.in_flight:
                 continue
@@ -259,7 +260,7 @@ class PartitionQueue:
             if not self._in_flight:  # the partition may have another master by now
                 key = self.topic.name, state.engine.log.master_of(self.topic, self.partition)
                 self._window = state.windows.get(key) or state.windows.setdefault(key, Window(config.buffer_bytes))
-            if self._window.free <= 0:
+            if self._window.free <= 0 and self._in_flight == before:  # the batches of one turn share a script call
                 self._window.waiting[self] = None
                 return
             self._send(batch)

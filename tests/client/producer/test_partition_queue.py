@@ -153,11 +153,11 @@ async def test_batches_in_flight_are_limited_for_each_topic_and_master(monkeypat
         silent.setattr(log, "reply", lambda *call: held.append(call))
         sent = [PartitionQueue(state, *place).add(1, None, value, (), len(value)) for place in places]
         await until(lambda: held)
-    assert [entry[:2] for entry, _ in held] == places[:4] + places[-2:]
+    assert [entry[:2] for entry, _ in held] == places[:8] + places[-2:]
     for call in held:
         log.reply(*call)
     await asyncio.wait_for(asyncio.gather(*sent), 30)
-    assert (len(log.records), log.most_in_flight) == (22, 6)
+    assert (len(log.records), log.most_in_flight) == (22, 10)
 
 
 def test_without_idempotence_a_lost_reply_may_store_a_record_twice() -> None:
