@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 GROUP_RESOURCE = 32
-POLLS_S = (0.005, 0.02, 0.1, 0.5, 1.0)
+POLLS_S = (0.001, 0.005, 0.02, 0.1, 0.5, 1.0)
 SCHEDULES_S = 2.0
 IF_PLAIN = {"begin_unique": True, "begin": True, "note": False, "end": None, "report": None}
 """As Kafka's clients do, a member runs each job that it gets, and stores nothing about it."""
@@ -60,7 +60,7 @@ def asked(method: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[Any,
 async def next_poll(waited_s: float) -> None:
     """Pause for up to a quarter of the time so far. Pauses end together, so that their calls share a request."""
     pause_s = max(each for each in POLLS_S if each <= max(POLLS_S[0], waited_s / 4))
-    await asyncio.sleep(max(POLLS_S[0], pause_s - asyncio.get_running_loop().time() % pause_s))
+    await asyncio.sleep(max(min(pause_s, POLLS_S[1]), pause_s - asyncio.get_running_loop().time() % pause_s))
 
 
 class RemoteStore:

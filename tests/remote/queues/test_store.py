@@ -12,6 +12,7 @@ from redbroker.app.jobs.job_results import JobError
 from redbroker.app.jobs.stores import store_of
 from redbroker.base.errors import KafkaError
 from redbroker.engine.shares.shares import ShareLimits
+from redbroker.remote.queues.store import next_poll
 from tests.app.jobs.test_runner import Service
 from tests.support.remote_engines import redirect
 from tests.support.secure_servers import PASSWORDS
@@ -132,3 +133,13 @@ async def test_locks_are_renewed_while_states_wait_and_large_results_all_arrive(
         assert await sent.result() is None
         store = store_of(service.queue.sender, "numbers")
         assert {each.value for each in await asyncio.gather(*(store.read(sent.id) for _ in range(30)))} == {b"="}
+
+
+@pytest.mark.virtual_time
+async def test_a_fast_result_is_found_soon_and_a_slow_one_needs_few_polls() -> None:
+    now_s = asyncio.get_running_loop().time
+    began_s, polls_s = now_s(), [0.0]
+    while polls_s[-1] < 10:
+        await next_poll(polls_s[-1])
+        polls_s.append(now_s() - began_s)
+    assert polls_s[5] < 0.01 and len(polls_s) < 90
