@@ -59,6 +59,11 @@ def tracer(api: OpenTelemetry) -> Any:
     return api.trace.get_tracer("redbroker")
 
 
+def has_provider(api: OpenTelemetry) -> bool:
+    """Whether the program has set a tracer provider. It can do that at any time."""
+    return not isinstance(api.trace.get_tracer_provider(), api.trace.ProxyTracerProvider | api.trace.NoOpTracerProvider)
+
+
 def context_headers(api: OpenTelemetry) -> EncodedHeaders:
     """The headers with the current trace context. Empty outside of a span."""
     if not api.context.get_current():
@@ -125,7 +130,7 @@ def attributes_of(record: ConsumerRecord, group: str | None, count: int = 1) -> 
 def record_error(span: Any, error: BaseException) -> None:
     """Record an error in a span of `processing`. Exceptions that leave the block are recorded without this call."""
     api = opentelemetry()
-    if api is not None and span.is_recording():
+    if api is not None and span is not None and span.is_recording():
         span.set_attribute(ERROR_TYPE, type(error).__qualname__)
         with contextlib.suppress(Exception):  # str(error) may fail
             span.set_status(api.trace.Status(api.trace.StatusCode.ERROR, str(error)))

@@ -214,3 +214,16 @@ async def test_a_batch_has_one_span_with_a_link_to_each_trace(exporter: InMemory
     assert (span.attributes or {})["messaging.batch.message_count"] == 3
     assert [link.context.span_id for link in span.links] == [0xB7AD6B7169203331]
     assert b"%016x" % own_id(span) in (dict(sent.headers)["traceparent"] or b"")
+
+
+async def test_without_a_provider_only_a_record_with_headers_costs_a_span(monkeypatch: pytest.MonkeyPatch) -> None:
+    spans = []
+    monkeypatch.setattr(trace, "get_tracer_provider", trace.ProxyTracerProvider)
+    monkeypatch.setattr(tracing, "tracer", lambda api: spans.append(api) or trace.NoOpTracer())
+    async with service().test() as t:
+        await t.send("orders", "tea")
+        await t.send("orders", "late")  # it fails
+        assert await t.sent("invoices") == ["tea None"] and not spans
+        await t.send("orders", "tea", headers={"baggage": b"tenant=7"})
+        await t.advance(1)
+        assert await t.sent("invoices") == ["tea None", "tea 7", "late None"]

@@ -18,7 +18,7 @@ from redbroker.app.calls.handler import Arguments, Handler, InChild
 from redbroker.app.calls.log_fields import LogFields, of_record
 from redbroker.app.calls.threads import Threads
 from redbroker.base.error_text import LoggedTracebacks
-from redbroker.client.tracing import opentelemetry, processing
+from redbroker.client.tracing import has_provider, opentelemetry, processing
 
 if TYPE_CHECKING:
     from redbroker.app.calls.hooks import Hook
@@ -55,7 +55,7 @@ class Chain:
         self._topic, self._group, self._clock, self._is_cancelled = topic, group, clock, is_cancelled
         self._failures, self._hooks = failures, hooks
         self.threads = Threads()  # of all functions: each thread may have a connection to a database
-        self._traces = opentelemetry() is not None
+        self._tracing = opentelemetry()
         self.counts, self.tracebacks = Counts(), LoggedTracebacks()
 
     async def attempt(
@@ -67,7 +67,8 @@ class Chain:
         `number` is that of a job's attempt. Other records have it in their headers.
         """
         with LogFields(of_record, record, self._topic, self._group, number):
-            if not self._traces:
+            api = self._tracing  # without a provider, a span only passes on a trace, or hides that of the caller
+            if api is None or not (batch or record.headers or api.context.get_current() or has_provider(api)):
                 return await work(subject, None)
             with processing_batch(batch, self._group) if batch else processing(record, self._group) as span:
                 return await work(subject, span)

@@ -33,9 +33,8 @@ class StreamSpans:
 
     @property
     def are_recorded(self) -> bool:
-        """Whether the program has set a tracer provider. It can do that at any time."""
-        trace = self._api.trace
-        return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider | trace.NoOpTracerProvider)
+        """Whether the program has set a tracer provider."""
+        return tracing.has_provider(self._api)
 
     @contextlib.contextmanager
     def around(self, runs: Sequence[Run]) -> Iterator[Sequence[Run]]:
