@@ -6,6 +6,7 @@ It prints the time of each assignment of partitions, on a clock that all process
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import signal
 import sys
@@ -62,6 +63,7 @@ async def serve(storage: str, job: str, **_: str) -> None:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, ended.set)
     app = application(storage, job)
     async with app:
+        gc.freeze()  # as `app.run` does
         await ended.wait()
     if (failure := app.health()["failure"]) is not None:
         sys.exit(failure)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -44,6 +45,8 @@ log = logging.getLogger(logger_name(__name__))
 
 COMMIT_S = 0.2
 """Time between commits."""
+GATHER_S = 0.05
+"""With `exactly_once`, a commit waits up to so long while handlers finish without a pause."""
 CONCURRENCY = 16
 """Default of `concurrency`, unless `parallel_by_key` is larger."""
 IN_FLIGHT = 50
@@ -300,8 +303,11 @@ class SubscriptionRunner(Runner, RebalanceListener):
         with contextlib.suppress(TimeoutError):
             async with timeout(COMMIT_S):
                 await self.buffer.finished.wait()
-        self.buffer.finished.clear()
-        await asyncio.sleep(0)  # lets the record count as done
+        until_s = time.monotonic() + GATHER_S
+        while self.buffer.finished.is_set() and time.monotonic() < until_s:
+            self.buffer.finished.clear()
+            await asyncio.sleep(0)  # lets the record count as done
+            await asyncio.sleep(0)  # lets the next one run
 
     # --- rebalances ----------------------------------------------------------------------------------------------
 

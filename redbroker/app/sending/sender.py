@@ -119,6 +119,7 @@ class Sender:
                 with contextlib.suppress(BufferFullError):
                     delivery = producer.send_nowait(topic, value, **fields)
                     on_accepted()
+                    producer._state.gather(topic)  # a batch costs more CPU time than a handler
                     return await delivery
             return await producer.send(topic, value, **fields)
         except DeliveryError as error:

@@ -57,6 +57,7 @@ NO_PRODUCER = -1
 UNKNOWN_OFFSET = -1
 EPOCH_MAX = 32_767
 SEQUENCE_MASK = 0x7FFFFFFF
+GATHER_S = 0.01
 WINDOW_BYTES_MIN, WINDOW_SHARE = 4 << 20, 8
 """A window is this part of `buffer_bytes`, so that a producer far from its server can have a larger one."""
 
@@ -97,6 +98,7 @@ class ProducerState:
         self.config = config
         self.pool = pool
         self.clock = clock
+        self.gathering: dict[str, bool] = {}  # by topic: whether `gather` was called in the last iteration
         self.idempotent = config.enable_idempotence and config.acks != 0
         self.partitioner = None if isinstance(config.partitioner, str) else config.partitioner  # None: murmur2
         self.incomplete: dict[Batch, PartitionQueue] = {}
@@ -123,6 +125,20 @@ class ProducerState:
             yield
         finally:
             self.flushes -= 1
+
+    def gather(self, topic: str) -> None:
+        """Let the open batches of a topic grow while each iteration of the event loop calls this, up to `GATHER_S`."""
+        if topic not in self.gathering:
+            asyncio.get_running_loop().call_soon(self._send_gathered, topic, time.monotonic() + GATHER_S)
+        self.gathering[topic] = True
+
+    def _send_gathered(self, topic: str, until_s: float) -> None:
+        if self.gathering.pop(topic) and time.monotonic() < until_s:
+            self.gathering[topic] = False
+            asyncio.get_running_loop().call_soon(self._send_gathered, topic, until_s)
+        else:
+            for queue in dict.fromkeys(self.incomplete.values()):
+                queue.send_due()
 
     def close(self, error: KafkaError) -> None:
         """Stop retrying, and fail every incomplete batch."""
@@ -254,7 +270,8 @@ class PartitionQueue:
                 return
             if batch is self.open:
                 waited = lingered or not config.linger_ms or time.monotonic() >= self._linger_until(batch)
-                if not (state.flushes or (waited and not self._in_flight)):
+                gathers = self.topic.name in state.gathering
+                if not (state.flushes or (waited and not self._in_flight and (lingered or not gathers))):
                     return
                 self._close(batch)
             if not self._in_flight:  # the partition may have another master by now

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import time
+
+import pytest
 
 from redbroker import KafkaError, RedBroker
+from redbroker.app.handlers import runner
 from redbroker.client.connection import Connection
+from redbroker.client.producer import partition_queue
 from tests.support.reading import committed, orders, reader, values
 from tests.support.rewriting_proxy import error, proxy_to
 from tests.support.servers import Server
@@ -53,3 +59,35 @@ async def test_no_record_begins_after_one_whose_result_is_rejected(valkey: Serve
         async with app:
             await until(lambda: "MESSAGE_TOO_LARGE" in (app.health()["failure"] or ""))
     assert b"c" not in seen and [*(await committed(connection, "g")).values()] == [1]
+
+
+@pytest.mark.parametrize("exactly_once", [False, True])
+@pytest.mark.parametrize("gather_s", [600, 0.005])
+async def test_results_are_gathered_until_a_handler_waits_or_the_time_is_over(
+    valkey: Server, connection: Connection, monkeypatch: pytest.MonkeyPatch, exactly_once: bool, gather_s: float
+) -> None:
+    monkeypatch.setattr(runner if exactly_once else partition_queue, "GATHER_S", gather_s)
+    appends, read = [], asyncio.Event()
+
+    def watch(words: list[bytes]) -> None:
+        if words[3:4] == [b"rb:{out:0}:log"] and any(b"result" in each for each in words[4:]):
+            appends.append(words)
+
+    await orders(connection, *NUMBERS, b"last")
+    async with proxy_to(valkey, watch) as proxy:
+        app = RedBroker(proxy.url, compression="none")
+        app.topic("out", value=bytes, partitions=1)
+
+        @app.topic("orders", value=bytes).subscribe(group="g", to="out", exactly_once=exactly_once)
+        async def copy(value: bytes) -> bytes | None:
+            if value == b"last":
+                await read.wait()
+                return None
+            time.sleep(0.0002)  # noqa: ASYNC251
+            return b"result" + value
+
+        async with app, reader(connection, "out") as results:
+            assert await values(results, len(NUMBERS)) == [b"result" + each for each in NUMBERS]
+            read.set()
+    batches = {word for words in appends for word in words[4:] if b"result" in word}  # a call can be repeated
+    assert len(batches) == 1 if gather_s > 1 else len(batches) > 1
