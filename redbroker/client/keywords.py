@@ -171,7 +171,8 @@ class Sending(TypedDict, total=False):
     max_batch_size: int
     """The same as `batch_bytes`."""
     buffer_bytes: int
-    """Maximum size of all records that are neither stored nor failed."""
+    """Maximum size of all records that are neither stored nor failed. An eighth of it, at least 4 MiB, can be in flight
+    for each topic and server. So raise it if the server is far away."""
     buffer_memory: int
     """The same as `buffer_bytes`."""
     max_in_flight: int

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import KafkaError, raised
 from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
@@ -25,6 +25,7 @@ from redbroker.broker.requests.commits import response_with, store_offsets
 from redbroker.engine.audit.changes import places
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.groups.offsets import Commit
+from redbroker.engine.log.log import values
 from redbroker.security.rights import Right
 
 API = api(
@@ -88,12 +89,11 @@ async def is_move(name: str, commits: list[Commit], ctx: RequestContext) -> bool
     In a group that has had no members, it comes from a consumer that assigns its partitions itself, and commits all the
     time. But the first commit can be that of an admin who prepares the group, and a consumer never moves back.
     """
-    group = await ctx.engine.groups.get(name)
-    if group is None or group.protocol_type:
-        return True
     offsets = {TopicPartition(each.topic, each.partition): each.offset for each in commits}
-    before = await ctx.engine.offsets.fetch(name, list(offsets))
-    return any(offset < before[partition].offset for partition, offset in offsets.items())
+    group, before = await values([ctx.engine.groups.get(name), ctx.engine.offsets.fetch(name, list(offsets))])
+    if raised(group) is None or group.protocol_type:
+        return True
+    return any(offset < raised(before)[partition].offset for partition, offset in offsets.items())
 
 
 @API.on_error
