@@ -65,7 +65,8 @@ class Channel(asyncio.BufferedProtocol):
     @classmethod
     async def open(cls, host: str, port: int, tls: ssl.SSLContext | None = None, client_id: str = CLIENT_ID) -> Channel:
         """Connect."""
-        _, channel = await asyncio.get_running_loop().create_connection(lambda: cls(client_id), host, port, ssl=tls)
+        channel = cls(client_id)
+        await channel._loop.create_connection(lambda: Copying(channel) if tls else channel, host, port, ssl=tls)
         return channel
 
     async def greet(self, version: str) -> None:
@@ -170,6 +171,26 @@ class Channel(asyncio.BufferedProtocol):
         self.in_flight.popleft()
         if not future.done():
             future.set_result(response)
+
+
+class Copying(asyncio.Protocol):
+    """Passes all bytes to a channel at once. With TLS, the end of a connection could otherwise overtake responses."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._channel.connection_made(transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._channel.connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        rest = memoryview(data)
+        while rest and self._channel.failure is None:
+            buffer = self._channel.get_buffer(-1)[: len(rest)]
+            buffer[:], rest = rest[: len(buffer)], rest[len(buffer) :]
+            self._channel.buffer_updated(len(buffer))
 
 
 @cache

@@ -7,8 +7,7 @@ from unittest.mock import Mock
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.remote.channel import BUFFER_BYTES, Channel, table
-from tests.support.remote_engines import feed
+from redbroker.remote.channel import BUFFER_BYTES, Channel, Copying, table
 
 SIZES = st.integers(0, 20) | st.integers(BUFFER_BYTES - 40, BUFFER_BYTES) | st.integers(0, 3 * BUFFER_BYTES)
 
@@ -24,7 +23,7 @@ def test_each_response_keeps_its_bytes(sizes: list[int], parts: list[int]) -> No
         responses = [channel.ask("sasl_authenticate", auth_bytes=b"") for _ in values]
         data = b"".join(struct.pack(">iihhi", 12 + len(v), n, 0, -1, len(v)) + v for n, v in enumerate(values, 1))
         for size in [*parts, len(data)]:
-            feed(channel, data[:size])
+            Copying(channel).data_received(data[:size])
             data = data[size:]
         return [bytes(each.result().auth_bytes) for each in responses]
 

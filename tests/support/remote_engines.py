@@ -23,7 +23,7 @@ from redbroker.client.connection import Connection
 from redbroker.engine import Engine
 from redbroker.engine.lifetime import Lifetime
 from redbroker.remote.brokers import Brokers
-from redbroker.remote.channel import Channel
+from redbroker.remote.channel import Channel, Copying
 from redbroker.remote.engine import RemoteEngine
 from redbroker.remote.target import Target
 from redbroker.settings.config import DEFAULTS, Settings
@@ -84,7 +84,9 @@ class Loopback:
         try:
             while True:
                 request = read_request((await self._frames.get())[4:])
-                feed(self.channel, b"".join(await respond(request, self._server.broker, session, state)))
+                Copying(self.channel).data_received(
+                    b"".join(await respond(request, self._server.broker, session, state))
+                )
         finally:
             self.channel.connection_lost(None)
 
@@ -199,12 +201,3 @@ async def empty(address: str) -> None:
             await remote.brokers.ask("leave_group", group_id=group.group_id, members=members)
         await remote.brokers.ask("delete_groups", groups_names=names)
         await remote.topics.delete(*remote.topics.all())
-
-
-def feed(channel: Channel, data: bytes) -> None:
-    """Let a channel receive bytes, as the event loop does."""
-    while data and channel.failure is None:
-        buffer = channel.get_buffer(-1)
-        part, data = data[: len(buffer)], data[len(buffer) :]
-        buffer[: len(part)] = part
-        channel.buffer_updated(len(part))
