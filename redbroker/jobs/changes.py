@@ -90,7 +90,7 @@ class QueueChanges:
 
     async def _cancel(self, job: FoundJob) -> Outcome:
         id, record = id_of(job.record), job.record
-        if wants_result(record) and OWN_ID.fullmatch(id) and self._is_own(await self._results.read(id)):
+        if wants_result(record) and OWN_ID.fullmatch(id) and self.is_own(await self._results.read(id)):
             await self._results.note(id, queue=self._queue)  # its sender may not have stored that yet
             place = Place(job.topic, record.partition, id, record.offset, unique_of(record))
             return "done" if await self.cancel_by_id(id, result_ms(record), place) else "finished"
@@ -98,7 +98,7 @@ class QueueChanges:
             return "done"
         return "finished" if record.offset < 0 else await self._change("cancel", job)
 
-    def _is_own(self, stored: StoredJob | None) -> bool:
+    def is_own(self, stored: StoredJob | None) -> bool:
         """False for the state of a job of another queue: any producer can write its id into a header."""
         return stored is None or stored.queue in ("", self._queue)
 
@@ -128,7 +128,7 @@ class QueueChanges:
         if (offset < 0 or unique) and await self._take_out(topic, number, unique or own_key(id), id):
             return True
         if offset >= 0 and await self._skip(topic, number, offset, id):
-            await results.store(id, cancelled, max(keep_ms, TTL_MS), cancelled=True)
+            await results.store(id, cancelled, max(keep_ms, TTL_MS), cancelled=True, queue=self._queue)
         return True
 
     async def remove_delayed(self, topic: Topic, number: int) -> int:
@@ -152,11 +152,11 @@ class QueueChanges:
             needs_mark = gone.offset >= 0 and key == own_key(id)  # without a text, a process looks only at the result
             if (needs_mark and not is_out) or (gone.batch and not any(map(wants_result, iter_records(gone.batch)))):
                 return
-            if not self._is_own(stored := await self._results.read(id)):
+            if not self.is_own(stored := await self._results.read(id)):
                 return
             keep_ms = TTL_MS if stored is None else Origin.of(stored).keep_ms
             cancelled, keep_ms = no_result(id, self._queue, "cancelled"), max(keep_ms, TTL_MS * needs_mark)
-            await self._results.store(id, cancelled, keep_ms, cancelled=True, topic=topic.name)
+            await self._results.store(id, cancelled, keep_ms, cancelled=True, topic=topic.name, queue=self._queue)
 
         with contextlib.suppress(KafkaError):  # then counts are right, and its sender learns it, a little later
             await repeated(finish, self._timeout_s)
@@ -185,7 +185,7 @@ class QueueChanges:
             return await self._change("run", job)
         batch = with_time(job.batch, min(record.timestamp_ms, await engine.delayed.now_ms(job.topic)))
         await engine.delayed.advance(job.topic, record.partition, DelayedRecord(0, id, job.key, batch))
-        if (stored := await self._results.read(id)) is not None and stored.sent and self._is_own(stored):
+        if (stored := await self._results.read(id)) is not None and stored.sent and self.is_own(stored):
             await self._results.note(id, sent=dataclasses.replace(Origin.of(stored), due_ms=0).pack())
         return "done"
 

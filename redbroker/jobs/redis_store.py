@@ -13,6 +13,7 @@ from redbroker.base.errors import raised
 from redbroker.engine.log.log import Read, values
 from redbroker.engine.shares.delayed import Place, Schedule, new_id
 from redbroker.engine.shares.reader import ShareReader, ShareRules
+from redbroker.engine.shares.results import second_id
 from redbroker.engine.shares.shares import EXHAUSTED, REJECTED, Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.jobs.changes import STORE_S, QueueChanges, with_time
 from redbroker.jobs.origin import Origin, no_result
@@ -66,11 +67,15 @@ class RedisStore:
             findable=findable,
         )  # fmt: skip
         stored = await store()
-        if stored != id and (other := await self._results.read(stored, brief=True)) and other.has_ended:
+        if (other := await self._state(id, stored)) and other.has_ended and self._changes.is_own(other):
             if other.cancel:  # the process that cancels it needs its text to find it
                 await self.cancel(topic, number, stored, -1, unique, Origin.of(other).keep_ms)
-            stored = await store(ended=stored)
-        return stored
+            other = await self._state(id, stored := await store(ended=stored))
+        return stored if self._changes.is_own(other) else second_id(stored, self._queue)
+
+    async def _state(self, id: str, stored: str) -> StoredJob | None:
+        """The state of the job that has a unique text, unless that is the new job."""
+        return None if stored == id else await self._results.read(stored, brief=True)
 
     async def register(
         self, topic: Topic | None, number: int, id: str, offset: int, unique: str, *, function: str, keep_ms: int,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
+log = logging.getLogger(__name__)
+
 READ_BYTES = 1 << 18
 DELETED_MAX = 2_000
 """Of so many jobs in a topic, the results end when it is deleted: that must be fast, however many there are."""
@@ -34,7 +37,9 @@ async def ids_in(engine: Engine, topic: Topic, number: int, offsets: Sequence[in
         if isinstance(result, KafkaError) or not result.batches:
             break
         for stored, jobs in jobs_in(engine, read, result.batches):
-            if not isinstance(jobs, KafkaError):
+            if isinstance(jobs, KafkaError):
+                log.warning("%s:%d: the states of removed jobs stay until they expire: %s", topic.name, number, jobs)
+            else:
                 found += [id_of(job) for job in jobs if job.headers and job.offset in wanted and wants_result(job)]
             if (at := bisect_left(offsets, stored.next_offset, at)) == len(offsets):
                 break

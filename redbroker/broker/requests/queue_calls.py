@@ -108,8 +108,6 @@ class OwnResults:
                 return None if name == "store" else name == "begin"
             if key != id and await results.queue_of(self._of_user(id)) is None:
                 await results.note(self._of_user(id), queue=self._queue)
-            if name not in ("register", "begin"):
-                await results.note(key, queue=self._queue)
         try:
             return await getattr(results, name)(key, *args, **fields)
         except KafkaError as error:

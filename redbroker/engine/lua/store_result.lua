@@ -16,6 +16,7 @@ local stored = string.sub(value, 1, 1) == '!' and redis.call('HGET', result, 'va
 if stored and string.sub(stored, 1, 1) == '=' then value = stored end
 if #value <= 4096 then allow_when_full(result) end
 redis.call('HSET', result, 'value', value)
+if queue ~= '' then redis.call('HSET', result, 'queue', queue) end
 if cancelled == 1 then redis.call('HSET', result, 'cancel', 1) end
 expire(result, ttl_ms, held)
 local is_sent = #value <= 4096 and string.sub(value, 1, 1) == '=' and not string.find(value, '\1', 1, true)

@@ -225,3 +225,17 @@ async def test_operators_read_a_limited_amount_of_reports(shop: Team, caplog: py
     for member in range(45):
         await shop.engine.activity.store("shop.jobs", "functions", {str(member): bytes(500_000)})
     assert len(await shop.engine.activity.read("shop.jobs", "functions")) == 40 and "40 of 45" in caplog.text
+
+
+async def test_a_unique_text_does_not_lead_to_the_job_of_another_queue(worker: DirectWorker, shop: Team) -> None:
+    bank, store = await Team.of(worker, "bank"), RedisStore(worker.engine, "bank.jobs")
+    await shop.call("end")
+    await bank.call("add", unique="x")
+    holder = await store.add(bank.topic, 0, "f" * 16, a_batch(), 0, 0, "x", True)
+    assert holder != "f" * 16 and await store.read(holder) is None
+
+
+async def test_a_job_without_a_state_is_not_cancelled_through_another_queue(shop: Team) -> None:
+    await shop.call("add", data=a_job(("job-id", ID.encode()), ("job-result", b"")), unique="x", delay_ms=60_000)
+    assert (await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="cancel", job="x")).outcome == "done"
+    assert await RedisStore(shop.engine, "bank.jobs").begin(ID, 1, 60_000, 60_000)
