@@ -53,7 +53,6 @@ class Redis(MemoryServer):
         self.acked: int | None = None
         self.on_acked: Callable[[], None] = lambda: None
         self.publish = self._publish
-        self._database = self._connection._server.dbs[0]
         self._id, self._copy, self._stalled_s = os.urandom(20).hex(), b"", 0.0
         self._has_written = False
         self._scripts: dict[bytes, Script] = {}

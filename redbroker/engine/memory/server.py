@@ -41,6 +41,10 @@ except ImportError as error:
 INFO = b"role:master\r\nconnected_slaves:0\r\nmaster_replid:%b\r\n" % (b"0" * 40)
 INTEGERS = {b"h": "h", b"H": "H", b"i4": "i", b"I4": "I", b"i8": "q"}
 """The formats of Lua's `struct`, and those of Python's."""
+READS = {b"HGET", b"HMGET", b"HGETALL", b"HEXISTS", b"HLEN", b"ZCARD", b"ZSCORE", b"ZRANGE", b"LLEN", b"GET"}
+"""Frequent commands whose replies are flat, and depend only on the value of one key."""
+REPLIES_MAX = 256
+"""So many of their replies are kept for a key, and for so many keys."""
 
 LIBRARIES = """
 local call, pcall, decode, encode, null, unpack_integers = ...
@@ -79,7 +83,8 @@ class MemoryServer:
         self.added: Callable[[bytes], object] = lambda key: None
         """Receives the key of each stream or sorted set that gets an entry, and each key that is restored."""
         server = fakeredis.FakeServer()
-        server.dbs[0] = ClockedDatabase(server.lock, now_ms)
+        self._replies: dict[bytes, tuple[object, dict[tuple[bytes, ...], Any]]] = {}
+        self._database = server.dbs[0] = ClockedDatabase(server.lock, now_ms)
         with real_redis_py():
             client: Any = fakeredis.FakeRedis(server=server, protocol=2)
             self._connection = client.connection_pool.make_connection()
@@ -105,6 +110,10 @@ class MemoryServer:
         return _reply(self._compiled[script.sha](lua.table(*keys), lua.table(*map(_as_bytes, args))))
 
     def _command(self, *words: bytes) -> Any:
+        if words[0] in READS:
+            return self._read(words)
+        for each in words:
+            self._replies.pop(each, None)
         match words:
             case [b"TIME"]:
                 seconds, ms = divmod(self._now_ms(), 1000)
@@ -122,6 +131,17 @@ class MemoryServer:
                 self.appended += name == b"XADD"
                 self.added(key)
         return self._execute(*words)
+
+    def _read(self, words: tuple[bytes, ...]) -> Any:
+        """Most reads repeat an earlier one. Its reply holds until another command names the key, or the key is gone."""
+        item, known = self._database.get(words[1]), self._replies.get(words[1])
+        if known is None or known[0] is not item or len(known[1]) >= REPLIES_MAX:
+            if len(self._replies) >= REPLIES_MAX:
+                self._replies.clear()
+            known = self._replies[words[1]] = item, {}
+        if (reply := known[1].get(words, NULL)) is NULL:
+            reply = known[1][words] = self._execute(*words)
+        return reply[:] if type(reply) is list else reply
 
     def _send(self, *words: bytes) -> Any:
         """Run a command through the public interface of fakeredis."""

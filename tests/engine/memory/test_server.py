@@ -102,6 +102,18 @@ def test_keys_expire_by_the_clock_of_their_server() -> None:
     assert (moved.command("GET", "key"), standing.command("TTL", "key")) == (None, 60)
 
 
+def test_a_repeated_read_follows_each_change() -> None:
+    clock = ManualClock()
+    server = MemoryServer(clock.now_ms)
+    for change, expected in [
+        ("HSET key a 1", b"1"), ("HINCRBY key a 1", b"2"), ("HSET other a 3", b"2"), ("RENAME other key", b"3"),
+        ("FLUSHALL", None), ("HSET key a 4", b"4"), ("PEXPIRE key 1500", b"4"), ("PING", None),
+    ]:  # fmt: skip
+        server.command(*change.split())
+        clock.advance(1)
+        assert [server.command("HMGET", "key", "a").pop() for _ in range(2)] == [expected] * 2, change
+
+
 def test_lua_does_not_keep_a_server_in_memory() -> None:
     server = weakref.ref(MemoryServer(lambda: 0))
     gc.collect()
