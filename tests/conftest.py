@@ -21,6 +21,7 @@ from xdist.scheduler import LoadFileScheduling
 
 from tests.support import declared_keys
 from tests.support.clusters import Cluster, a_cluster
+from tests.support.process_group import no_orphan
 from tests.support.quorum import Quorum, a_quorum
 from tests.support.s3 import S3Server
 from tests.support.servers import Server
@@ -31,6 +32,7 @@ from tests.support.virtual_time import VirtualLoop
 pytest_plugins = ["pytester"]
 
 TOGETHER = ("tests/console/", "tests/engine/tier/")  # Chromium, and the S3 server
+FIRST = ("tests/simulation/test_runs.py", *TOGETHER)  # each keeps one process busy for minutes
 SHORT = ("tests/broker/api/", "tests/machines/", "tests/security/", "tests/wire/")
 
 hypothesis.settings.register_profile("steady", deadline=None)  # a busy machine makes no test fail
@@ -84,6 +86,10 @@ class ByFile(LoadFileScheduling):
         return next((folder for folder in TOGETHER if nodeid.startswith(folder)), nodeid.partition("::")[0])
 
 
+def pytest_xdist_setupnodes(config: pytest.Config) -> None:
+    config.add_cleanup(no_orphan().communicate)
+
+
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFile | None:
     config.option.loadscopereorder = False  # it would begin with the files that have most tests, and end with slow ones
     return ByFile(config, log) if config.option.dist == "loadfile" else None
@@ -103,7 +109,7 @@ def pytest_runtest_call() -> Iterator[None]:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Keep all cores busy: mix the folders, because some mostly wait and others compute, and end with short tests."""
     if hasattr(config, "workerinput"):
-        items.sort(key=lambda item: (item.nodeid.startswith(SHORT), item.path.name))
+        items.sort(key=lambda item: (not item.nodeid.startswith(FIRST), item.nodeid.startswith(SHORT), item.path.name))
 
 
 def pytest_collectstart(collector: pytest.Collector) -> None:

@@ -187,11 +187,19 @@ def form(nodes: list[Server], masters: int) -> None:
         if index < masters:
             first, last = SLOTS * index // masters, SLOTS * (index + 1) // masters - 1
             node.command("CLUSTER", "ADDSLOTSRANGE", first, last)
-    for node in nodes[1:]:
-        nodes[0].command("CLUSTER", "MEET", "127.0.0.1", node.port)
-    count = f"cluster_known_nodes:{len(nodes)}".encode()
-    wait_until(lambda: all(count in node.command("CLUSTER", "INFO") for node in nodes), what="nodes meet")
     ids = [node.command("CLUSTER", "MYID").decode() for node in nodes]
+
+    def have_met() -> bool:
+        """A node gives up a handshake after a second, which can pass on a busy machine."""
+        views = [node.command("CLUSTER", "NODES").decode() for node in nodes]
+        if "handshake" in "".join(views):
+            return False
+        for node, node_id, view in zip(nodes, ids, views, strict=True):
+            if node_id not in views[0] or ids[0] not in view:
+                nodes[0].command("CLUSTER", "MEET", "127.0.0.1", node.port)
+        return all(each in view for each in ids for view in views)
+
+    wait_until(have_met, what="nodes meet")
     for index, node in enumerate(nodes[masters:]):
         replicate = ("CLUSTER", "REPLICATE", ids[index % masters])
         wait_until(lambda: node.command(*replicate) == b"OK", what="a node knows its master")  # noqa: B023

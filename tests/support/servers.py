@@ -227,10 +227,12 @@ def started(servers: list[Server]) -> Iterator[list[Server]]:
 
 def wait_until(condition: Any, timeout_s: float = 30.0, what: str = "") -> None:
     """Wait for a condition. Raise AssertionError if it remains false. Connection errors count as false."""
-    deadline = time.monotonic() + timeout_s
+    deadline, last = time.monotonic() + timeout_s, ""
     while time.monotonic() < deadline:
-        with contextlib.suppress(OSError, hiredis.ReplyError):
+        try:
             if condition():
                 return
+        except (OSError, hiredis.ReplyError) as error:
+            last = f"; the last error was {error!r}"
         time.sleep(0.02)
-    raise AssertionError(f"not within {timeout_s} s: {what or condition}")
+    raise AssertionError(f"not within {timeout_s} s: {what or condition}{last}")

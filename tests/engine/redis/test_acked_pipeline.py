@@ -171,6 +171,7 @@ async def test_acks_all_waits_for_a_replica_that_was_down_when_the_worker_starte
 
             def replaced() -> bool:
                 flags = witness.command("CLUSTER", "NODES").decode()
+                assert new.command("ROLE")[2] == [], f"a signal has continued the old master:\n{flags}"
                 first = next(span for span in witness.command("CLUSTER", "SLOTS") if span[0] == 0)
                 return [node[1] for node in first[2:]] == alone and "fail " in flags
 
