@@ -16,8 +16,8 @@ CLUSTER = "cluster of 3 + 3"
     ("each_storage", "client"),
     [
         ("embedded", "confluent-kafka"),
-        ("embedded", "aiokafka"),
-        ("embedded", "kafka-python"),
+        pytest.param("embedded", "aiokafka", marks=pytest.mark.long),
+        pytest.param("embedded", "kafka-python", marks=pytest.mark.long),
         (CLUSTER, "confluent-kafka"),
         pytest.param(CLUSTER, "aiokafka", marks=pytest.mark.long),
         pytest.param(CLUSTER, "kafka-python", marks=pytest.mark.long),
@@ -28,7 +28,8 @@ def test_members_join_leave_crash_and_return(group_cluster: Cluster, topic: str,
     members_come_and_go(group_cluster, client, topic)
 
 
-@pytest.mark.parametrize("each_storage", ["embedded", pytest.param(CLUSTER, marks=pytest.mark.long)], indirect=True)
+@pytest.mark.long
+@pytest.mark.parametrize("each_storage", ["embedded", CLUSTER], indirect=True)
 def test_members_of_kafkajs_join_leave_crash_and_return(group_cluster: Cluster, topic: str) -> None:
     """kafkajs ends if a commit finds its session expired. So only the member that will crash has a short one."""
     found = fetched(node_modules(), "npm")

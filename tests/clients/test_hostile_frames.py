@@ -35,7 +35,7 @@ FUZZ_S = float(os.environ.get("REDBROKER_FUZZ_SECONDS", "1"))
 HUGE = 2**31 - 1
 
 
-@pytest.fixture(params=["asyncio", "uvloop"])
+@pytest.fixture(params=[pytest.param("asyncio", marks=pytest.mark.long), "uvloop"])
 def anyio_backend(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
     return "asyncio", {"use_uvloop": request.param == "uvloop"}
 

@@ -95,12 +95,11 @@ class Machine:
                 times_s = [each.next_s() for each in self.processes]
                 next_s = min(times_s)
                 busy = busy + 1 if next_s <= self.now_s else 0
-                due = [
-                    each for each, at_s in zip(self.processes, times_s, strict=True) if at_s <= max(next_s, self.now_s)
-                ]
+                next_s = max(next_s, self.now_s)
+                due = [each for each, at_s in zip(self.processes, times_s, strict=True) if at_s <= next_s]
                 if busy > BUSY_MAX:
                     raise RuntimeError(f"{due[0].name} never waits: {list(due[0]._ready)[:3]}")
-                self.now_s = max(next_s, self.now_s) + ITERATION_S
+                self.now_s = next_s + ITERATION_S
                 for each in due:
                     if not (each.is_paused or each.is_dead):
                         each.iterate()

@@ -38,7 +38,7 @@ def test_each_time_is_in_one_window(period: Any, tz: str) -> None:
     times_ms = range(first_ms, last_ms, HOUR_MS // 2)
     starts, places = windows.starts(times_ms)
     assert list(places) == list(range(len(times_ms)))
-    ends = {start: windows.end_ms(start) for start in starts}
+    ends = {start: windows.end_ms(start) for start in dict.fromkeys(starts)}
     assert all(start <= time_ms < ends[start] for start, time_ms in zip(starts, times_ms, strict=True))
     assert list(ends.values())[:-1] == list(ends)[1:]
     for start, end in ends.items():

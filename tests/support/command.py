@@ -17,6 +17,10 @@ from redbroker.cli import main
 
 # For each command line, typer evaluates all annotations of its group again. That is half of the time of most commands.
 typer.main.get_params_from_function = functools.cache(typer.main.get_params_from_function)
+with contextlib.suppress(ImportError, AttributeError):  # later versions also build the same validators again and again
+    from typer import _adapters
+
+    _adapters.TypeAdapter = functools.lru_cache(256)(_adapters.TypeAdapter)
 
 REDBROKER = (sys.executable, "-m", "redbroker")
 """The first words of a command in a process of its own."""

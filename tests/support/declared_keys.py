@@ -47,8 +47,9 @@ def watch(patch: pytest.MonkeyPatch) -> None:
     def watched_call(server: Any, *words: Any) -> Any:
         name, keys = server.running
         if name in NAMES:
-            used = words[1 : 1 + KEYS.get(words[0], 1)]
-            violations.extend(f"{name} has not declared {key!r}" for key in used if key not in keys)
+            for key in words[1 : 1 + KEYS.get(words[0], 1)]:
+                if key not in keys:
+                    violations.append(f"{name} has not declared {key!r}")  # noqa: PERF401  # a generator is slower
             if words[0] == b"SPUBLISH" and slot_of(words[1]) != slot_of(keys[0]):
                 violations.append(f"{name} publishes in another slot: {words[1]!r}")
         return call(server, *words)

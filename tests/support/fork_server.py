@@ -23,10 +23,11 @@ MODULES = (
         "redbroker.cli.application",
         "redbroker.cli.serve",
         "redbroker.cli.voter",
+        "redbroker.cli.worker",
         "redbroker.base.logs",
         "redbroker.metrics",
     ),
-    *("anyio._backends._asyncio", "confluent_kafka", "structlog", "uvloop"),
+    *("anyio._backends._asyncio", "confluent_kafka.admin", "encodings.idna", "structlog", "uvloop"),
 )
 VOTER = "redbroker.engine.quorum"
 
@@ -39,6 +40,7 @@ def import_all() -> None:
                 importlib.import_module(module.name)
     for name in MODULES:
         importlib.import_module(name)
+    sys.modules["redbroker.engine.scripts"].all_scripts()
 
 
 def serve(requests: socket.socket) -> tuple[dict[str, Any], list[int]]:

@@ -16,6 +16,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import time
 import urllib.request
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -102,9 +103,9 @@ class Pod:
             self._process = subprocess.Popen(**command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def wait(self, probe: str) -> None:
-        """Return when a probe succeeds."""
+        """Return when a probe succeeds. Each attempt costs a process or a TLS handshake."""
         try:
-            wait_until(lambda: self.probe(probe), what=f"{probe} of {self.name}")
+            wait_until(lambda: self.probe(probe) or time.sleep(0.2), what=f"{probe} of {self.name}")
         except AssertionError as error:
             raise AssertionError(f"{error}:\n{(self._folder / 'log').read_text()[-4000:]}") from None
 

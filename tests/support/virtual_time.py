@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import selectors
 import sys
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
-from unittest.mock import patch
 
 START_S = 1_000.0
 """`time.monotonic` at the start. Some code takes 0 for "never"."""
@@ -73,26 +73,41 @@ CLOCKS = (
     _clock(time.time, lambda loop: loop.time() + loop.wall_s),
     _clock(time.time_ns, lambda loop: round(loop.time() * 1e9) + round(loop.wall_s * 1e9)),
 )
+VIRTUAL = {id(real): replacement for real, replacement in CLOCKS}
 
 
 @contextlib.contextmanager
 def clocks_of_loops() -> Iterator[None]:
     """Replace the clocks in `time`, and where RedBroker has them already: in modules, and as defaults of classes."""
-    virtual = {id(real): replacement for real, replacement in CLOCKS}
-    modules = [time, *(module for name, module in list(sys.modules.items()) if name.startswith("redbroker."))]
     with contextlib.ExitStack() as patches:
-        for module in modules:
-            for name, value in list(vars(module).items()):
-                if id(value) in virtual:
-                    patches.enter_context(patch.object(module, name, virtual[id(value)]))
-                elif isinstance(value, type) and (init := vars(value).get("__init__")):
-                    for place in ("__defaults__", "__kwdefaults__"):
-                        before = getattr(init, place, None) or ()
-                        values = before.values() if isinstance(before, dict) else before
-                        if not virtual.keys().isdisjoint(map(id, values)):
-                            after = tuple(virtual.get(id(each), each) for each in values)
-                            patches.callback(setattr, init, place, before)
-                            setattr(
-                                init, place, dict(zip(before, after, strict=True)) if values is not before else after
-                            )
+        for owner, name in _places(len(sys.modules)):
+            if (after := _replaced(before := getattr(owner, name))) is not before:
+                patches.callback(setattr, owner, name, before)
+                setattr(owner, name, after)
         yield
+
+
+_found: dict[tuple[Any, str], None] = {(time, real.__name__): None for real, _ in CLOCKS}
+
+
+@functools.lru_cache(1)
+def _places(modules: int) -> list[tuple[Any, str]]:
+    """Where clocks are. The search takes longer than most tests, so it is repeated only after an import."""
+    for module in [each for name, each in list(sys.modules.items()) if name.startswith("redbroker.")]:
+        for name, value in list(vars(module).items()):
+            if id(value) in VIRTUAL or (time, name) in _found:
+                _found[module, name] = None  # by its name: a test may have replaced it for now
+            elif isinstance(value, type) and (init := vars(value).get("__init__")):
+                for place in ("__defaults__", "__kwdefaults__"):
+                    if _replaced(defaults := getattr(init, place, None)) is not defaults:
+                        _found[init, place] = None
+    return list(_found)
+
+
+def _replaced(value: Any) -> Any:
+    """A clock, or the defaults of a function, with virtual clocks. Without a real clock, it is the same object."""
+    if isinstance(value, dict) and not VIRTUAL.keys().isdisjoint(map(id, value.values())):
+        return {name: VIRTUAL.get(id(each), each) for name, each in value.items()}
+    if isinstance(value, tuple) and not VIRTUAL.keys().isdisjoint(map(id, value)):
+        return tuple(VIRTUAL.get(id(each), each) for each in value)
+    return VIRTUAL.get(id(value), value)

@@ -14,6 +14,13 @@ STEP_S, LATER_STEP_S, QUICK_STEPS = 0.005, 0.02, 40
 ATTEMPTS = 5
 
 
+class StepRunner(asyncio.Runner):
+    """For thousands of short steps. It sets no handler for Ctrl-C, which takes as long as such a step."""
+
+    def run(self, coro: Any) -> Any:
+        return self.get_loop().run_until_complete(coro)
+
+
 async def until(condition: Callable[[], Any], timeout_s: float = 30) -> None:
     """Wait until the condition is true. It may be a coroutine function. Raise TimeoutError if it remains false."""
     async with asyncio.timeout(timeout_s):

@@ -16,7 +16,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.redis.announcements import RedisAnnouncements
 from redbroker.settings.config import Settings
-from tests.engine.redis.replicated import BINARIES
+from tests.engine.redis.replicated import SLOW_BINARIES
 from tests.support.clusters import a_master
 from tests.support.moving_address import MovingAddress
 from tests.support.storages import Load, opened
@@ -29,7 +29,7 @@ TAIL = b"rb:{one:0}:tail"
 RECOVERY_S = 15
 
 
-@pytest.fixture(params=BINARIES, ids=["valkey", "redis"])
+@pytest.fixture(params=SLOW_BINARIES, ids=["valkey", "redis"])
 async def address(request: pytest.FixtureRequest) -> AsyncIterator[MovingAddress]:
     """A master and its replica behind one address."""
     with a_master(binary=request.param) as (master, replica):

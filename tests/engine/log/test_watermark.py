@@ -26,7 +26,7 @@ from tests.support.tools import need
 from tests.support.waiting import at_best_within, until
 
 
-@pytest.fixture(scope="module", params=["valkey", "redis"])
+@pytest.fixture(scope="module", params=["valkey", pytest.param("redis", marks=pytest.mark.long)])
 def shared(request: pytest.FixtureRequest) -> Iterator[tuple[Server, Server]]:
     """A master and its replica, of either kind."""
     binary = valkey_binary() if request.param == "valkey" else need("redis-server")

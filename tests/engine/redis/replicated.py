@@ -16,6 +16,8 @@ from tests.support.servers import Server, redis_binary, valkey_binary
 
 NEEDS_REDIS = pytest.mark.needs("redis-server")
 BINARIES = [valkey_binary(), pytest.param(redis_binary(), marks=NEEDS_REDIS)]
+SLOW_BINARIES = [valkey_binary(), pytest.param(redis_binary(), marks=[NEEDS_REDIS, pytest.mark.long])]
+"""For slow scenarios: only `pytest -m long` runs them on both."""
 TOO_FEW = {ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND}
 
 

@@ -23,9 +23,9 @@ from redbroker.engine.redis.topology import Master, Topology
 from redbroker.engine.slots import SLOTS, key_slot
 from redbroker.engine.storage import Address
 from redbroker.settings.config import Settings
-from tests.engine.redis.replicated import BINARIES, NEEDS_REDIS, TOO_FEW, accepted, put, rejected
+from tests.engine.redis.replicated import SLOW_BINARIES, TOO_FEW, accepted, put, rejected
 from tests.support.clusters import Cluster, a_cluster, a_master, a_sentinel
-from tests.support.servers import Server, redis_binary, valkey_binary, wait_until
+from tests.support.servers import Server, valkey_binary, wait_until
 from tests.support.waiting import until
 
 REPLICAS = "rb:{meta}:replicas"
@@ -145,9 +145,7 @@ async def test_without_permission_for_cluster_shards_the_count_comes_from_cluste
 # --- changes while a worker runs --------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    "binary", [valkey_binary(), pytest.param(redis_binary(), marks=[NEEDS_REDIS, pytest.mark.long])]
-)
+@pytest.mark.parametrize("binary", SLOW_BINARIES)
 async def test_a_new_replica_counts_for_the_partitions_of_its_master_when_it_is_in_sync(
     binary: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -203,7 +201,7 @@ async def test_a_new_replica_counts_for_the_partitions_of_its_master_when_it_is_
             await accepted(engine, here)
 
 
-@pytest.mark.parametrize("binary", BINARIES)
+@pytest.mark.parametrize("binary", SLOW_BINARIES)
 async def test_the_count_does_not_fall_when_servers_stop(binary: str) -> None:
     with a_cluster(3, 1, binary=binary) as cluster:
         master, witness = cluster.master_of(0), cluster.master_of(SLOTS - 1)

@@ -16,7 +16,7 @@ from redbroker.engine.log.log import Read
 from redbroker.engine.redis.inspection import inspect
 from redbroker.engine.redis.replicas import count_acked, names_of, non_replicas
 from redbroker.settings.config import Settings
-from tests.engine.redis.replicated import BINARIES, TOO_FEW, accepted, put, rejected, stopped
+from tests.engine.redis.replicated import SLOW_BINARIES, TOO_FEW, accepted, put, rejected, stopped
 from tests.support.clusters import a_cluster, a_master, a_sentinel
 from tests.support.engines import read_partition
 from tests.support.replication_client import replication_client
@@ -57,7 +57,7 @@ async def check_rejected_while_hanging(engine: Engine, replica: Server) -> None:
 
 
 @pytest.mark.parametrize("ahead", [0, 10**9])
-@pytest.mark.parametrize("binary", BINARIES)
+@pytest.mark.parametrize("binary", SLOW_BINARIES)
 async def test_a_migration_tool_is_not_counted_as_a_replica(binary: str, ahead: int) -> None:
     with a_master(binary=binary) as (master, replica):
         async with an_engine(master.url) as engine:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import os
 import re
 import ssl
 from pathlib import Path
@@ -32,6 +33,12 @@ from tests.support.storages import opened
 def logged(caplog: pytest.LogCaptureFixture) -> None:
     log_once.cache_clear()
     caplog.set_level(logging.INFO, "redbroker")
+
+
+@pytest.fixture(autouse=True)
+def few_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For each URL with TLS, OpenSSL would read all CA certificates of the system."""
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
 
 
 def target(url: str, **settings: Any) -> Target:

@@ -24,6 +24,7 @@ from redbroker.engine.log.log import Append
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.wire.records import Record, build_batch
 from tests.support.engines import either_engine
+from tests.support.waiting import StepRunner
 
 GROUP = "workers"
 MEMBERS = ("ann", "ben", "cai")
@@ -50,9 +51,9 @@ class State(NamedTuple):
         return self.owner.decode() if isinstance(self.owner, bytes) else f"={self.owner}"
 
 
-@pytest.fixture(params=["memory", "valkey"])
+@pytest.fixture(params=[pytest.param("memory", marks=pytest.mark.long), "valkey"])
 def started(request: pytest.FixtureRequest) -> Iterator[tuple[asyncio.Runner, Engine]]:
-    with asyncio.Runner() as runner:
+    with StepRunner() as runner:
         opened = either_engine(request, lambda: 1_800_000_000_000)
         engine = runner.run(opened.__aenter__())
         yield runner, engine
