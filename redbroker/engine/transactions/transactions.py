@@ -124,7 +124,7 @@ class CachedTransaction:
         self.transaction: Transaction | None = None
         self.finishing: asyncio.Task[None] | None = None
         self.shared = False
-        self.stored_s = float("-inf")  # when this process began its last change
+        self.stored_s = float("-inf")  # when this process began the last change that it has stored
         self.lock = asyncio.Lock()
 
 
@@ -199,7 +199,7 @@ class Transactions:
         cached = self._cache.get(name)
         if cached is None or cached.transaction is None or self._loop.time() - cached.stored_s > ADDED_S:
             return None
-        return self.open_number(name, producer, ()) if cached.version and group in cached.transaction.groups else None
+        return self.open_number(name, producer, ()) if group in cached.transaction.groups else None
 
     async def add(
         self,
@@ -394,7 +394,7 @@ class Transactions:
         held = expiration_ms and self._expiry.holds(cached.key, expiration_ms)
         words = (cached.version, token, orjson.dumps(transaction.to_json()), expiration_ms, held)
         cached.version = None  # unknown if this fails or is cancelled
-        cached.stored_s = self._loop.time()
+        began_s = self._loop.time()
         self._completed.discard(cached)
         if marks:
             swap = self._storage.run(script("swap_transaction"), keys, words)
@@ -409,7 +409,7 @@ class Transactions:
         swapped, version, now_ms = reply
         self._set_clock(cached.key, now_ms)
         if swapped:
-            cached.version, cached.transaction = bytes(version), transaction
+            cached.version, cached.transaction, cached.stored_s = bytes(version), transaction, began_s
             if marked:
                 self._complete(cached, transaction)
         return bool(swapped)

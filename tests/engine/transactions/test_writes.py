@@ -88,3 +88,15 @@ async def test_offsets_never_join_the_transaction_that_a_worker_remembers(
             assert await commit == [None]
             await new.transactions.end("shop", producer, commit=True, bumps=False)
             assert valkey.command("HLEN", GroupKeys("rb", "g").offsets) == 1
+
+
+async def test_offsets_do_not_wait_while_partitions_are_added(
+    producer: TransactionalProducer, engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """librdkafka sends both requests at the same time."""
+    monkeypatch.setattr("redbroker.engine.transactions.transactions.ADDED_S", 600)
+    await producer.commit_offset("g", Commit("orders", 0, 1))
+    adding = asyncio.create_task(producer.write(engine.topics.all()["orders"]))
+    await asyncio.sleep(0)
+    assert engine.transactions.just_added("shop", producer.producer, "g")
+    await adding
