@@ -111,7 +111,7 @@ def markdown() -> str:
     used = {found.run["date"]: found.run for _, found in rows}
     return "\n".join(
         [
-            "| measure | Apache Kafka | RedBroker | better by | less CPU by |",
+            "| measure | Apache Kafka | RedBroker | better by | Kafka's CPU time ÷ RedBroker's |",
             "|---|--:|--:|--:|--:|",
             *(beside_kafka(name, found) for name, found in kafka.items()),
             "",
