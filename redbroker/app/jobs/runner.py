@@ -174,14 +174,14 @@ class QueueRunner(Runner):
         if (engine := on_redis(self._engine)).shares.is_paused(self.queue.name):
             return None
         for topic, number in self.membership.partitions:
+            if number == 0:  # in the order in which a job moves, so that none is missed on its way
+                found += [each.next_ms for each in (await engine.delayed.schedules(topic)).values()]
             share = engine.shares.of(topic, number, self.queue.name)
             acquired = await share.acquire(self.membership.member_id, self._limits, end=0, most=0)
             [bounds] = await engine.log.bounds([(topic, number)])
             if isinstance(bounds, KafkaError) or acquired.next_offset < bounds.last_stable_offset:
                 return 0
             found += [self._clock.now_ms() + each for each in (acquired.wait_ms, acquired.delayed_ms) if each >= 0]
-            if number == 0:
-                found += [each.next_ms for each in (await engine.delayed.schedules(topic)).values()]
         return min(found, default=None)
 
     async def has_started_all(self) -> bool:
