@@ -182,8 +182,8 @@ def run(
 def pause(name: Name, storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
     """Let no job begin until `resume`, also after restarts. Jobs that run finish, and senders go on.
 
-    A process may begin jobs that it has already locked for up to two more seconds. Share consumers get no more records.
-    The pause is the group config queue.paused.
+    This takes up to two seconds: each process must learn of it, and may begin jobs that it has already locked.
+    Then share consumers get no more records either. The pause is the group config queue.paused.
     """
     from redbroker.admin.queues import pause_queue
 

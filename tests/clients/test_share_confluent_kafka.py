@@ -99,6 +99,7 @@ def test_a_paused_queue_delivers_nothing(cluster: Cluster, topic: str) -> None:
         assert [each.value() for each in take(consumer)] == [b"before"]
         assert command("queue", "pause", topic, storage).code == 0
         assert [*consumer.commit_sync().values()] == [None]
+        time.sleep(2)  # so long a pause may take
         send(cluster, topic, "during")
         assert not list(consumer.poll(1.0))
         assert command("queue", "describe", topic, storage, "--format=json").json["waiting"] == 1

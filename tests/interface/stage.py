@@ -79,6 +79,7 @@ async def _running(url: str, folder: Path) -> AsyncIterator[tuple[Worker, RedBro
         for job in ("hang", "fail"):
             await app.queues["Mails"].send(job)
         await until(lambda: _is_busy(app))
+        assert await instance_of(app).jobs[0].reporter.report()
         assert instance_of(app).streams is not None
         await instance_of(app).streams.sizes.measure()
         _count(worker)

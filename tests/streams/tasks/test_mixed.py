@@ -199,6 +199,7 @@ async def test_branches_behind_a_batch_reach_their_topic_in_turns(app: RedBroker
     merged.map(lambda value: -value).to("out")
     async with app.test() as t:
         await asyncio.gather(*(app.send("ab"[n % 2], n, key="x", timestamp_ms=n) for n in range(1, 5)))
+        await t.settle()
         assert list(map(int, await t.sent("out"))) == [1, -1, 2, -2, 3, -3, 4, -4]
     assert batched == [2, 4, 1, 3]
 
