@@ -89,7 +89,7 @@ def test_everything_is_there_and_continues(archive: Path, server: Server) -> Non
         with a_worker(server.url, folder / "bucket") as worker:
             for now in (
                 read(worker, has_all=facts["has_all"]),
-                finish(worker, server.url, has_all=facts["has_all"]),
+                finish(worker, server.url, folder, has_all=facts["has_all"]),
             ):
                 assert not differences({name: facts[name] for name in now}, now)
 

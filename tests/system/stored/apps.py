@@ -13,9 +13,11 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from redbroker import Admin, Producer, RedBroker, Retry
-from tests.system.stored.cluster import HAS_ALL, WAIT_S, YEAR_2020_MS
+from tests.system.stored.cluster import HAS_ALL, KEPT_MS, WAIT_S, YEAR_2020_MS
 
 MINUTE = timedelta(minutes=1)
+KEPT = timedelta(milliseconds=KEPT_MS)
+"""Also for finished jobs: by default, a worker would delete them when a fixture is a day old."""
 RETRY = Retry(attempts=2, backoff_s=2, on=(ValueError,))
 IN_2100 = datetime(2100, 1, 1, tzinfo=UTC)
 TABLES = ("cards", "owners", "limits", "rates")
@@ -81,7 +83,7 @@ async def handle(storage: str, new: range, wanted: set[int]) -> list[int]:
 def jobs(storage: str) -> tuple[RedBroker, Any]:
     """A queue, and its app."""
     app = RedBroker(storage)
-    return app, app.queue("jobs", value=str, lock="2s", retry=RETRY, priorities=True)
+    return app, app.queue("jobs", value=str, lock="2s", retry=RETRY, priorities=True, keep=KEPT)
 
 
 async def leave_jobs(storage: str) -> None:

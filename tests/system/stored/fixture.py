@@ -5,6 +5,8 @@ A fixture contains
     data/       the folder of the embedded server. Its append-only file has plain commands, which every server accepts
     bucket/     the older records of a tiered topic
     voter/      the folder of a voter
+    service.db  the outbox and the inbox of a service
+    jobs.json   the ids of its jobs
     facts.json  what `read` and `finish` returned in the version that stored the data, and where the folder was
 """
 
@@ -22,7 +24,9 @@ from pathlib import Path
 from typing import Any
 
 from examples.processes import Process
-from tests.system.stored import apps, cluster
+from redbroker.engine import Engine
+from redbroker.settings.config import Settings
+from tests.system.stored import apps, cluster, depot, mailing
 
 FIXTURES = Path(__file__).parent / "fixtures"
 REWRITTEN_BYTES = 200
@@ -48,7 +52,7 @@ def make(archive: Path) -> None:
             cluster.fill(worker, storage)
         with cluster.a_worker(storage, bucket) as worker:  # the server has restarted, so leader epochs begin
             cluster.send(cluster.Producer(cluster.client(worker.address)), "orders", [b"after a restart"])
-            asyncio.run(apps.begin(storage))
+            asyncio.run(begin_apps(storage, folder))
             if has_all:
                 cluster.until_tiered(storage)
                 cluster.begin_transaction(worker.address, "expiring", "expired", timeout_ms=10_000)
@@ -64,9 +68,17 @@ def make(archive: Path) -> None:
                 packed.add(part, part.name)
             audit = {"audit": cluster.read_audit(storage)} if cluster.HAS_AUDIT else {}
             with cluster.a_worker(storage, bucket) as worker:
-                facts = audit | read(worker, has_all=has_all) | finish(worker, storage, has_all=has_all)
+                facts = audit | read(worker, has_all=has_all) | finish(worker, storage, folder, has_all=has_all)
             (folder / "facts.json").write_text(json.dumps({"folder": str(folder), "has_all": has_all, **facts}))
             packed.add(folder / "facts.json", "facts.json")
+
+
+async def begin_apps(storage: str, folder: Path) -> None:
+    """Those of `apps` are last: the locks and delays of their jobs must not end before the worker stops."""
+    async with Engine.open(Settings(storage_url=storage)) as engine:
+        await depot.begin(storage, engine)
+        await mailing.begin(storage, engine, folder)
+    await apps.begin(storage)
 
 
 def unpack(archive: Path, folder: Path) -> Any:
@@ -91,10 +103,24 @@ def read(worker: Process, *, has_all: bool) -> Any:
     return as_json({"stored": cluster.read(worker, has_all=has_all)})
 
 
-def finish(worker: Process, storage: str, *, has_all: bool) -> Any:
+def finish(worker: Process, storage: str, folder: Path, *, has_all: bool) -> Any:
     """Finish everything, and return what it was."""
-    finished = asyncio.run(apps.finish(storage, has_all=has_all))
-    return as_json({"apps": finished, "cluster": cluster.finish(worker, apps.topics(has_all=has_all), has_all=has_all)})
+    is_after_0_7 = (folder / "service.db").exists()
+
+    async def finish_apps() -> dict[str, Any]:
+        if not is_after_0_7:
+            return await apps.finish(storage, has_all=has_all)
+        async with Engine.open(Settings(storage_url=storage)) as engine:
+            others, of_depot, of_mailing = await asyncio.gather(
+                apps.finish(storage, has_all=has_all),
+                depot.finish(storage, engine),
+                mailing.finish(storage, engine, folder),
+            )
+        return others | {"depot": of_depot, "mailing": of_mailing}
+
+    finished = asyncio.run(finish_apps())
+    outputs = apps.topics(has_all=has_all) + (depot.OUTPUTS if is_after_0_7 else ())
+    return as_json({"apps": finished, "cluster": cluster.finish(worker, outputs, has_all=has_all)})
 
 
 def as_json(facts: Any) -> Any:
