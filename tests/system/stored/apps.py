@@ -179,12 +179,12 @@ async def finish_calls(storage: str) -> list[Any] | None:
             return None
     app, later = calls(storage)
     async with app.sending():
-        waiting, delayed = [(await later.options(unique=each).send(IN_2100)).id for each in ("waiting", "delayed")]
+        waiting, delayed = [await later.options(unique=each).send(IN_2100) for each in ("waiting", "delayed")]
     async with app:
-        status: Any = await app.job(delayed).status()
+        status: Any = await app.job(delayed.id).status()
         await settled(app)
-        result = await app.job(waiting).result(WAIT_S)
-        return [str(result), status.state, status.queue, status.function, await app.job(delayed).cancel()]
+        result = await waiting.result(WAIT_S)  # by its id, it has no type once the state has expired
+        return [str(result), status.state, status.queue, status.function, await app.job(delayed.id).cancel()]
 
 
 # --- streams --------------------------------------------------------------------------------------------------------
