@@ -190,7 +190,7 @@ DASHBOARDS: dict[str, list[Panel]] = {
         Panel("Delayed jobs", "short", {"{{group}}": jobs("delayed")}),
         Panel("Oldest unfinished job", "s", {
             "{{group}}": f"max by (group) (redbroker_group_lag_seconds{{{GROUP}}} and {WAITING_S})"}),
-        Panel("Processes with workers", "short", {
+        Panel("Processes that run jobs", "short", {
             "{{group}}": f"max by (group) (redbroker_group_members{{{GROUP}}} and on (group) {WAITING_S})"}),
         Panel("Oldest running job", "s", {"{{group}}": f"max by (group) (redbroker_queue_running_seconds{{{GROUP}}})"}),
     ],
