@@ -26,7 +26,7 @@ from redbroker.app.handlers.finished_retries import FinishedRetries
 from redbroker.app.handlers.keyed_executor import KeyedExecutor
 from redbroker.app.handlers.processor import RecordProcessor
 from redbroker.app.handlers.subscription import Subscription
-from redbroker.app.retries import history_of
+from redbroker.app.retries import History, history_of
 from redbroker.app.sending.result_buffer import ResultBuffer
 from redbroker.app.sending.sender import Running, Sender
 from redbroker.app.values.schema_waits import WAITS, SchemaWaits
@@ -74,6 +74,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
             log.error("Group %r of %s: %s", subscription.group, subscription.topic.name, wrong)
         self.postponed: dict[TopicPartition, asyncio.Task[None]] = {}
         """Partitions of retry topics whose next record is not due, with the task that resumes them."""
+        self._read_early: dict[TopicPartition, tuple[int, int]] = {}
+        """The end and the time of the last poll that had a retry with a timestamp in the future."""
         self._discard: set[TopicPartition] = set()  # skip their records of the current poll: they are read again
         self.consumer = Consumer(
             storage=connection, group_id=subscription.group, enable_auto_commit=False,
@@ -233,8 +235,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
             return
         if record.topic != self.subscription.topic.name:
             history = history_of(record)
-            if history.due_ms > self._clock.now_ms() and not self.processor.is_of_another_group(history):
-                await self._postpone(partition, record.offset, history.due_ms)
+            due_ms = self._due_ms(partition, record, history)
+            if due_ms > self._clock.now_ms() and not self.processor.is_of_another_group(history):
+                await self._postpone(partition, record.offset, due_ms)
                 return
         key: Hashable = partition
         if self.subscription.parallel_by_key > 1:
@@ -260,6 +263,20 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self.executor.submit(partition, last, key, record)
         if partition in self.executor.full and not was_full:
             self.consumer.pause(partition, keep=True)
+
+    def _due_ms(self, partition: TopicPartition, record: ConsumerRecord, history: History) -> int:
+        """When a retry is due. If the clock of its writer was ahead, its pause begins when it is first read.
+
+        Otherwise it would hold up all later retries of the partition.
+        """
+        now_ms, retry = self._clock.now_ms(), self.subscription.retry
+        end, read_ms = self._read_early.get(partition, (0, 0))
+        if record.offset >= end:
+            if record.timestamp_ms <= now_ms:
+                return history.due_ms
+            _, read_ms = self._read_early[partition] = self.consumer.polled_to(partition), now_ms
+        own_pause_ms = round(retry.pause_s(min(history.attempts, retry.attempts)) * 1000)
+        return min(history.due_ms, read_ms + max(history.due_ms - record.timestamp_ms, own_pause_ms))
 
     async def _postpone(self, partition: TopicPartition, offset: int, due_ms: int) -> None:
         """Pause a retry topic's partition until the record at `offset` is due."""
@@ -338,6 +355,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
     async def _remove(self, partitions: list[TopicPartition], drain_s: float) -> dict[TopicPartition, int]:
         self._discard.update(partitions)
         for partition in partitions:
+            self._read_early.pop(partition, None)
             if task := self.postponed.pop(partition, None):
                 task.cancel()
         return await self.executor.remove(partitions, drain_s)

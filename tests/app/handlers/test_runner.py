@@ -373,3 +373,17 @@ async def test_a_running_handler_keeps_the_markers_behind_its_record_uncommitted
         await writer.end(commit=True)
         await until(lambda: instance_of(app).handlers[0].executor.oldest_s > 0.3)
     assert await committed(connection, "g") == {FIRST: 1}
+
+
+async def test_retries_from_a_clock_that_is_ahead_wait_only_for_their_pause() -> None:
+    app, seen = RedBroker(), []
+    app.topic("orders", value=str, partitions=1).subscribe(group="g", retry=Retry(attempts=2))(seen.append)
+    async with app.test() as t:
+        ahead_ms = t.clock.now_ms() + 800_000
+        headers = headers_after(ConsumerRecord("orders", 0, 0, 0, None, b""), ValueError(), "g", ahead_ms + 10_000)
+        sends = [app.send_bytes("orders.g.retry-1", b"a", headers=headers, timestamp_ms=ahead_ms) for _ in range(3)]
+        await asyncio.gather(*sends)
+        await t.advance(9)
+        assert not seen
+        await t.advance(1)
+        assert seen == ["a"] * 3
