@@ -12,11 +12,13 @@ import os
 import random
 import socket
 import sys
+from importlib.machinery import SourceFileLoader
+from types import ModuleType
 from typing import Any
 
 
 def make_repeatable(seed: int) -> None:
-    """Call it after all imports."""
+    """Call it before the run."""
     random.seed(seed)
     os.urandom = random._urandom = random.Random(f"bytes {seed}").randbytes  # type: ignore[attr-defined]
     os.getpid, socket.gethostname = lambda: 1, lambda: "host"
@@ -39,9 +41,17 @@ def number_objects() -> None:
     class Task(asyncio.Task[Any]):
         __hash__ = number
 
-    asyncio.futures.Future, asyncio.tasks.Task = Future, Task  # type: ignore[misc]  # what event loops create
-    for name, module in list(sys.modules.items()):
+    def number_classes(name: str, module: ModuleType) -> None:
         for each in list(vars(module).values()) if name.startswith(("redbroker.", "tests.")) else ():
             if isinstance(each, type) and each.__module__ == name and each.__hash__ is object.__hash__:
                 with contextlib.suppress(TypeError):  # a class of the C code
                     each.__hash__ = number  # type: ignore[method-assign, assignment]
+
+    def import_later(loader: SourceFileLoader, module: ModuleType) -> None:
+        exec_module(loader, module)
+        number_classes(module.__name__, module)
+
+    asyncio.futures.Future, asyncio.tasks.Task = Future, Task  # type: ignore[misc]  # what event loops create
+    exec_module, SourceFileLoader.exec_module = SourceFileLoader.exec_module, import_later
+    for name, module in list(sys.modules.items()):
+        number_classes(name, module)

@@ -87,7 +87,7 @@ def load_of(seed: int) -> str:
 
 
 def preload() -> None:
-    """Import all that a run needs: classes that are imported later would not be repeatable."""
+    """Import most of what runs need, so that not each of them does it."""
     import redbroker.engine.assembly
     import redbroker.engine.redis.storage  # noqa: F401
 
