@@ -333,7 +333,7 @@ async def service(valkey: Server, how: str, fork: str = "") -> AsyncIterator[Ser
         if process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()
-        await process.communicate(b"\n")
+        print(*await process.communicate(b"\n"), process.returncode)  # shown if the test fails
 
 
 @pytest.mark.parametrize("killed", ["app", "app that has forked", "app and template"])
