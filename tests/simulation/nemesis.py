@@ -23,6 +23,8 @@ JUMP_S = 20.0
 LONG_JUMP_S = 3_000.0
 STEADY = ("events-writes",)
 """The results of streams are only known if this client runs from the beginning to the end."""
+RESET_CHANCE = 0.3
+"""That connections break before a master dies. Then clients repeat writes that only this master has."""
 WITH_DELAYS = ("delayed-writes", "function-sends")
 """A job of a sender whose clock is an hour ahead is due an hour later, long after the run."""
 
@@ -149,6 +151,9 @@ class Nemesis:
         await asyncio.sleep(self._dice.choice([0, 0.1]))
         self._redis.stop_copying()
         await self._hold()
+        if self._dice.random() < RESET_CHANCE:
+            self._network.reset()
+            await self._hold()
         self._network.is_down = True
         self._network.reset()
         await self._hold()
