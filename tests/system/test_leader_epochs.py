@@ -138,6 +138,7 @@ def polled(consumer: Consumer, wanted: int, within_s: float = 20.0) -> list[tupl
     return found
 
 
+@pytest.mark.real_time("measures a pause, and the master must hang before the client next asks the first worker")
 def test_partitions_of_healthy_masters_move_while_another_master_hangs(pair: Pair) -> None:
     """Old epochs of the master that hangs must not cause a flood of metadata requests."""
     pair.start_second()

@@ -271,7 +271,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         """
         now_ms, retry = self._clock.now_ms(), self.subscription.retry
         end, read_ms = self._read_early.get(partition, (0, 0))
-        if record.offset >= end:
+        if record.offset >= end or read_ms > now_ms:
             if record.timestamp_ms <= now_ms:
                 return history.due_ms
             _, read_ms = self._read_early[partition] = self.consumer.polled_to(partition), now_ms
@@ -280,12 +280,15 @@ class SubscriptionRunner(Runner, RebalanceListener):
 
     async def _postpone(self, partition: TopicPartition, offset: int, due_ms: int) -> None:
         """Pause a retry topic's partition until the record at `offset` is due."""
+        left_s = (due_ms - self._clock.now_ms()) / 1000
         self._discard.add(partition)
         self.consumer.pause(partition)
         await self.consumer.seek(partition, offset)
 
         async def resume_when_due() -> None:
-            await self._clock.sleep_until(due_ms)
+            with contextlib.suppress(TimeoutError):  # the clock was set back, so `_due_ms` decides again
+                async with self._clock.timeout(left_s + 1):
+                    await self._clock.sleep_until(due_ms)
             self.postponed.pop(partition, None)
             self._resume(partition)
 

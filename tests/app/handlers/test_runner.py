@@ -13,6 +13,7 @@ from redbroker.app.calls.context import Context
 from redbroker.app.handlers.runner import IN_FLIGHT
 from redbroker.app.retries import Retry, headers_after
 from redbroker.base.types import TopicPartition
+from redbroker.client.clock import Clock
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.consumer import Consumer
 from redbroker.client.types import ConsumerRecord
@@ -387,3 +388,22 @@ async def test_retries_from_a_clock_that_is_ahead_wait_only_for_their_pause() ->
         assert not seen
         await t.advance(1)
         assert seen == ["a"] * 3
+
+
+async def test_a_retry_does_not_wait_for_a_clock_that_was_set_back(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app, attempts = RedBroker(connection), []
+    orders = app.topic("orders", value=str, partitions=1)
+
+    @orders.subscribe(group="g", retry=Retry(attempts=2, backoff_s=2))
+    async def fail_once(order: str) -> None:
+        attempts.append(order)
+        assert len(attempts) == 2
+
+    async with app:
+        await orders.send("a")
+        await until(lambda: instance_of(app).handlers[0].postponed or len(attempts) == 2)
+        now_ms = Clock.now_ms
+        monkeypatch.setattr(Clock, "now_ms", lambda clock: now_ms(clock) - 800_000)
+        await until(lambda: len(attempts) == 2)
