@@ -15,6 +15,7 @@ import contextlib
 import contextvars
 import functools
 import logging
+import math
 from collections import Counter, deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -207,11 +208,14 @@ class QueueRunner(Runner):
 
     async def _read(self) -> None:
         """Lock jobs whenever there is room for some."""
-        counted, counted_s = 0, self._now_s()
+        counted, counted_s, lately, lately_s = 0, self._now_s(), 0.0, self._now_s()
         while not self.is_stopping:
             now_s = self._now_s()
             if now_s > counted_s and not self._store.is_plain:  # for Kafka, a job that is returned has had an attempt
-                self._ahead = min(AHEAD_MAX, int((self._ended - counted) / (now_s - counted_s) * SOON_S))
+                ended = self._ended - counted
+                # The newest rate alone is not enough: one job that ends just after a read makes it very high.
+                lately, lately_s = ended + lately * math.exp((lately_s - now_s) / SOON_S), now_s
+                self._ahead = int(min(AHEAD_MAX, lately, ended / (now_s - counted_s) * SOON_S))
                 counted, counted_s = self._ended, now_s
             self._read_at = self._worker.concurrency + self._ahead - max(1, self._ahead // 2)
             held = len(self._running) + len(self._waiting)

@@ -553,3 +553,20 @@ async def test_a_pause_lets_running_jobs_finish_and_begins_no_other(valkey: Serv
         assert 62 not in service.ended
         await resume_queue(cluster, "numbers")
         await until(lambda: 62 in service.ended, timeout_s=0.5)
+
+
+async def test_a_few_quick_jobs_do_not_make_a_process_lock_many(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each locked job would lose an attempt if the process died."""
+    monkeypatch.setattr(runner, "SOON_S", 10.0)
+    sender, service = RedBroker(valkey.url), Service(valkey.url, concurrency=2, drain_s=0)
+    numbers = sender.queue("numbers", value=int, partitions=1, lock="1m")
+    async with sender:
+        await asyncio.gather(*[numbers.send(number) for number in range(1_000)])
+    service.slow = dict.fromkeys(range(2, 1_000), 60)
+    async with service.app:
+        await until(lambda: len(service.began) == 4)
+        engine = service.app.connection.engine
+        state = await engine.shares.of(await engine.topics.ensure("numbers"), 0, "numbers").describe()
+        assert state.next_offset <= 6
