@@ -401,3 +401,18 @@ def test_locks_can_be_lost_with_a_master_or_a_worker(case: str) -> None:
     verdict = check([*OPEN, *operations])
     assert name in verdict.tolerated()
     assert verdict.valid, verdict.fatal()
+
+
+@pytest.mark.parametrize(
+    ("work", "markers", "anomalies"),
+    [
+        (handled("ann", 3), [1], set()),
+        (handled("ann", 3), [], {"lost-job"}),
+        ([], [0, 1], {"lost-write"}),
+        ([acquired("ann", 3), *said("release", "ann", 4)], [0, 1], {"lost-write", "lost-job"}),
+    ],
+)
+def test_a_compaction_may_delete_only_finished_jobs(work: Ops, markers: list[int], anomalies: set[str]) -> None:
+    emptied = [op("markers", "ok", "final", 99.0, offsets=markers), *final(2)[1:]]
+    verdict = check([*OPEN, *in_order(delayed(0, 1, due=2), work, emptied)])
+    assert set(verdict.fatal()) == anomalies

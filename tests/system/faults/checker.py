@@ -5,7 +5,7 @@ from log start to log end; everything else is compared with it.
 
 | anomaly | what it is | tolerated |
 |---|---|---|
-| lost-write | acknowledged, but not in the final log | from writers with acks 0 or 1 |
+| lost-write | acknowledged, but not in the final log, and not a finished job | from writers with acks 0 or 1 |
 | unseen | acknowledged, but after the end of the final reads | never |
 | duplicate | one value at two offsets of the final log | from writers that are not idempotent |
 | inconsistent-offsets | one offset with two values, read or acknowledged | without a high watermark; acks 0, 1 |
@@ -220,7 +220,8 @@ class Checker:
                 # For a duplicate batch, clients may report no offset.
                 unknown = given is None or given < 0
                 offset = log.where.get(value, self.queue.offset_of(value, log.start)) if unknown else given
-                if value not in log.where and offset >= log.start:
+                compacted = offset < log.end and offset not in log.records and self.queue.is_over(name, offset, value)
+                if value not in log.where and offset >= log.start and not compacted:
                     lost = log.complete or offset <= highest
                     self.verdict.add(
                         "lost-write" if lost else "unseen",

@@ -116,6 +116,7 @@ class QueueChecker:
         self._verdict = verdict
         self._jobs: dict[tuple[str, int], Job] = defaultdict(Job)
         self._logs: set[str] = set()
+        self._markers: set[tuple[str, int]] = set()
         self._starts: dict[str, int] = defaultdict(int)
         """For each log, the offset before which all jobs are known to be deleted by now."""
         self._direct: dict[str, bool] = {}
@@ -160,6 +161,8 @@ class QueueChecker:
                 self._refused.append((self._delayed.pop(op["value"]), op["at"]))
             case "letter", _:
                 self._jobs[op["log"], op["offset"]].letters.append(op["attempts"])
+            case "markers", _:
+                self._markers |= {(op["log"], offset) for offset in op["offsets"]}
             case "share", _:
                 self._logs.add(op["log"])
                 self._verdict.counts["jobs"] += op["next"]
@@ -266,7 +269,8 @@ class QueueChecker:
         for log in self._logs:
             for offset in range(final[log].end):  # also those that were finished and deleted
                 job = self._jobs[log, offset]
-                if not (job.perhaps or job.letters):
+                is_marker = (log, offset) in self._markers and not job.deliveries
+                if not (job.perhaps or job.letters or is_marker):
                     got = ", ".join(f"{each.by} attempt {each.attempts}" for each in job.deliveries)
                     self._verdict.add("lost-job", True, f"{log} at {offset}, {job.value}: {got}")
         self._times()
@@ -300,6 +304,11 @@ class QueueChecker:
                 at = [each.at for each in job.deliveries]
                 fatal = not any(self._may_lose_locks(each.by, min(at), max(at) + LATE_S) for each in job.deliveries)
                 self._verdict.add("needless-letter", fatal, f"{place}: after {attempts} attempts: {job}")
+
+    def is_over(self, log: str, offset: int, value: str) -> bool:
+        """Whether a member got this value there, and the job has ended. Then a compaction may have deleted it."""
+        job = self._jobs.get((log, offset))
+        return job is not None and job.value == value and bool(job.perhaps or job.letters)
 
     def offset_of(self, value: str, otherwise: int) -> int:
         """Where a member got this value. The log may not have it any more."""

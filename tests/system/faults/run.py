@@ -297,6 +297,9 @@ async def read_one(log: Log, topic: Topic, partition: int, history: History, *, 
             await asyncio.sleep(0.2)
             continue
         history.add("poll", "ok", log=name, records=list(records_of(result)))
+        if topic.name == JOBS:  # a compaction appends one, because a log must end with a batch
+            markers = [each.base_offset for each in result.batches if read_header(each.batch).control]
+            history.add("markers", "ok", log=name, offsets=markers)
         offset = result.batches[-1].next_offset
     complete = offset >= bounds.high_watermark
     history.add("end", "ok", log=name, start=bounds.log_start_offset, end=bounds.high_watermark, complete=complete)
