@@ -9,7 +9,6 @@ import fcntl
 import logging
 import os
 import signal
-import socket
 import subprocess
 import threading
 import time
@@ -26,7 +25,7 @@ from redbroker.wire.records import iter_records
 from tests.support.children import exists, runs
 from tests.support.engines import read_partition
 from tests.support.programs import ROOT
-from tests.support.servers import Server
+from tests.support.servers import Server, free_port
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
@@ -319,8 +318,7 @@ async def service(valkey: Server, how: str, fork: str = "") -> AsyncIterator[Ser
     queue = sender.queue("work", value=str)
     async with sender:
         await queue.send(how)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     pipes: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     command = *WARM, "-c", SERVICE, valkey.url, f"127.0.0.1:{port}", fork
     process = await asyncio.create_subprocess_exec(*command, cwd=ROOT, process_group=0, **pipes)
