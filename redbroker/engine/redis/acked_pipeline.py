@@ -45,6 +45,8 @@ GROUPS_MAX = 4
 WAIT_SLICE_MS = 200
 LATE_S = 1.0
 """If a WAIT takes longer, time may have passed between a script and its WAIT."""
+NEW_CLIENT_S = 1.0
+"""A replication client is new for so long, because a read of the topology that has begun can miss it."""
 FORBIDDEN = ("NOPERM", "ERR unknown command")
 MOVING = TRANSIENT | {"MOVED"}
 """Errors after which a command may be sent to another node."""
@@ -154,6 +156,7 @@ class AckedPipeline(Pipeline):
         self._late = False
         self._others = 0  # clients in that count that are no replicas
         self._listed = 0  # clients in the last ROLE
+        self._new_until_s = 0.0
         self._wanted = 0
         self._groups = 0
         self._scheduled = False
@@ -267,6 +270,7 @@ class AckedPipeline(Pipeline):
         acked = count_acked(clients, self._count, names)
         if names is not None and (self._others or self.non_replicas or not acked == len(clients) == self._count):
             self._note_non_replicas(clients, names, acked)
+        self.in_sync.add_caught_up(clients)
         now, complete = self._loop.time(), None
         for script in scripts:
             if script.done():
@@ -303,10 +307,12 @@ class AckedPipeline(Pipeline):
         return script.names
 
     def _note_non_replicas(self, clients: Sequence[Sequence[bytes]], names: tuple[Names, ...], acked: int) -> None:
-        """Note the other clients. If replicas are missing, one of these may be a new one: read the topology again."""
+        """Note the other clients. If they are new, or replicas are missing, one may be a replica: read the topology."""
         self._others = max(0, self._count - acked)
-        self.non_replicas = non_replicas(clients, names)
-        if self.non_replicas and acked < self._wanted:
+        now, found = self._loop.time(), non_replicas(clients, names)
+        if found != self.non_replicas:
+            self.non_replicas, self._new_until_s = found, now + NEW_CLIENT_S
+        if found and (acked < self._wanted or now < self._new_until_s):
             self._router.refresh_soon()
 
     def _verify(self) -> None:

@@ -8,7 +8,8 @@ writes. So a replica that has not acknowledged is asked what it is, before write
     a connected replica, or no reply    it leaves after `SLOW_S`
     a master                            a failover has begun; if none follows, it leaves after `PROMOTED_S`
 
-It joins again when a later topology lists it. Redis does not know this set, and can promote a replica that has left.
+It joins again when a write finds that it has caught up, or a later topology lists it. Redis does not know this set, and
+can promote a replica that has left.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.discovery import CLIENT_TIMEOUT_S, read_info
-from redbroker.engine.redis.replicas import Names, Replica, count_acked
+from redbroker.engine.redis.replicas import NEVER, Names, Replica, count_acked
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import Address
 
@@ -38,7 +39,8 @@ class ReplicasInSync:
         self.asking: dict[Names, asyncio.Task[None]] = {}
         self._access, self._refresh = access, refresh
         self._missing: set[Names] = set()
-        self._left_s: dict[Names, float] = {}
+        self._left: dict[Names, tuple[Address, float]] = {}  # with the time when it left
+        self._newest = NEVER  # the highest offset of a replica after the last WAIT
         self._loop = asyncio.get_running_loop()
 
     def listed(self, replicas: Iterable[Replica]) -> None:
@@ -47,16 +49,26 @@ class ReplicasInSync:
         One that seems to load joins, too: it may be in sync before the next read. If it is not, it leaves again.
         """
         now = self._loop.time()
-        self._left_s = {names: at for names, at in self._left_s.items() if now - at < REJOIN_SILENT_S}
+        self._left = {names: left for names, left in self._left.items() if now - left[1] < REJOIN_SILENT_S}
         running = set()
         for each in replicas:
             if each.address is None:
                 continue
             running.add(each.names)
             is_back = not (each.unverified or each.loading)
-            if each.names not in self._left_s or (is_back and now - self._left_s[each.names] >= REJOIN_S):
+            if each.names not in self._left or (is_back and now - self._left[each.names][1] >= REJOIN_S):
                 self.members[each.names] = each.address
         self._ask(self.members.keys() - running)
+
+    def add_caught_up(self, clients: Sequence[Sequence[bytes]]) -> None:
+        """After each WAIT: one that has left joins again if it has all that another had after the WAIT before."""
+        if not (self._left and clients):
+            return
+        offsets = {(host, port): int(offset) for host, port, offset in clients}
+        before, self._newest = self._newest, max(offsets.values())
+        least = max(1, min(before, self._newest))  # offsets begin anew if the master restarts
+        for names in [names for names in self._left if any(offsets.get(name, 0) >= least for name in names)]:
+            self.members[names], _ = self._left.pop(names)
 
     def have_acked(self, clients: Sequence[Sequence[bytes]], count: int) -> bool:
         """Whether WAIT has counted all members (see `count_acked`). The others are asked."""
@@ -74,9 +86,8 @@ class ReplicasInSync:
         while names in self._missing:
             limit_s = await self._limit_s(self.members[names])
             if names in self._missing and self._loop.time() - began_s >= limit_s:
-                del self.members[names]
+                self._left[names], self._newest = (self.members.pop(names), self._loop.time()), NEVER
                 self._missing.remove(names)
-                self._left_s[names] = self._loop.time()
                 break
             self._refresh()
             await asyncio.sleep(ASK_S)

@@ -16,6 +16,8 @@ from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.engine.redis.replicated import accepted, put, rejected, stopped
 from tests.support.clusters import a_master, in_step
+from tests.support.moving_address import MovingAddress
+from tests.support.servers import free_port
 
 SET = "redbroker cluster config --set min.insync.replicas=2"
 UNSET = "redbroker cluster config --unset min.insync.replicas"
@@ -104,5 +106,27 @@ async def test_a_replica_that_hangs_leaves_and_is_waited_for_when_it_is_back(mon
                 assert not await rejected(engine)
             in_step(master, 2)
             await engine.storage._refresh()  # type: ignore[attr-defined]
+            replica.command("REPLICAOF", "NO", "ONE")
+            assert await rejected(engine)
+
+
+@pytest.mark.real_time("the replica has a second to join")
+@pytest.mark.parametrize("known", [True, False], ids=["it has left", "the process has never seen it"])
+async def test_a_replica_that_is_back_is_waited_for_at_once(monkeypatch: pytest.MonkeyPatch, known: bool) -> None:
+    """Otherwise a planned failover to it would lose what the other two copies still acknowledge."""
+    monkeypatch.setattr(replicas_in_sync, "REJOIN_S", 600.0)
+    with a_master(2) as (master, replica, _):
+        if not known:
+            replica.command("REPLICAOF", "127.0.0.1", free_port())
+        settings = Settings(storage_url=master.url, min_insync_replicas=2, replicas=1, metadata_refresh_ms=60_000)
+        async with Engine.open(settings) as engine, MovingAddress(master, replica).listening() as detour:
+            await accepted(engine)
+            replica.command("REPLICAOF", "127.0.0.1", free_port())
+            await accepted(engine)
+            replica.command("REPLICAOF", "127.0.0.1", detour.url.rpartition(":")[2])  # so it acknowledges last
+            await asyncio.to_thread(in_step, master, 2)
+            for _ in range(10):
+                await accepted(engine)
+                await asyncio.sleep(0.1)
             replica.command("REPLICAOF", "NO", "ONE")
             assert await rejected(engine)
