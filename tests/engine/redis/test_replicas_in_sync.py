@@ -129,4 +129,4 @@ async def test_a_replica_that_is_back_is_waited_for_at_once(monkeypatch: pytest.
                 await accepted(engine)
                 await asyncio.sleep(0.1)
             replica.command("REPLICAOF", "NO", "ONE")
-            assert await rejected(engine)
+            assert await put(engine, timeout_ms=900) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
