@@ -116,6 +116,7 @@ async def test_a_replica_that_is_back_is_waited_for_at_once(monkeypatch: pytest.
     """Otherwise a planned failover to it would lose what the other two copies still acknowledge."""
     monkeypatch.setattr(replicas_in_sync, "REJOIN_S", 600.0)
     with a_master(2) as (master, replica, _):
+        replica.command("CONFIG", "SET", "replica-announce-ip", "127.0.0.1")
         if not known:
             replica.command("REPLICAOF", "127.0.0.1", free_port())
         settings = Settings(storage_url=master.url, min_insync_replicas=2, replicas=1, metadata_refresh_ms=60_000)
