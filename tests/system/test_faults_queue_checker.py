@@ -416,3 +416,10 @@ def test_a_compaction_may_delete_only_finished_jobs(work: Ops, markers: list[int
     emptied = [op("markers", "ok", "final", 99.0, offsets=markers), *final(2)[1:]]
     verdict = check([*OPEN, *in_order(delayed(0, 1, due=2), work, emptied)])
     assert set(verdict.fatal()) == anomalies
+
+
+@pytest.mark.parametrize(("service", "flushed", "fatal"), [(True, 22, False), (True, 18, True), (False, 22, True)])
+def test_a_flush_excuses_a_refusal_only_at_once_behind_a_service(service: bool, flushed: float, fatal: bool) -> None:
+    refused = [op("run", "ok", service=service), acquired("ann", 21), *said("accept", "ann", 22, answer="fail")]
+    found = check([*OPEN, *in_order(fault("flush-scripts", flushed, flushed), refused, final())]).fatal()
+    assert ("refused-job" in found) == fatal

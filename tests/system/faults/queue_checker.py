@@ -138,6 +138,8 @@ class QueueChecker:
         self._late_deliveries = 0
         self._jumps = Jumps()
         self._repeating: list[list[Any]] = []
+        self._is_service, self._flushed = False, -ENDLESS
+        """Behind a service, lost functions look like a failover, so the calls in flight run twice."""
 
     def add(self, op: dict[str, Any]) -> None:
         """Remember an operation."""
@@ -145,6 +147,8 @@ class QueueChecker:
         match op["f"], op["type"]:
             case "open", _ if op["role"] == "member":
                 self._direct[op["by"]] = op["direct"]
+            case "run", _:
+                self._is_service = op.get("service", False)
             case "close", _ if self._quiet is None:
                 self._busy.add(op["by"])
             case "acquire", _:
@@ -186,6 +190,8 @@ class QueueChecker:
             self._disturbed.append([op["at"] - BEFORE_S, ENDLESS, op["name"], op["target"]])
         if op["name"] in REPEATING:
             self._repeating.append([op["at"], ENDLESS, op["target"]])
+        if op["name"] == "flush-scripts" and self._is_service:
+            self._flushed = op["at"]
         if op["name"] == "kill-member":
             for job in self._jobs.values():
                 for each in job.deliveries:
@@ -232,6 +238,7 @@ class QueueChecker:
                 refused.append(op["at"] < delivery.lock_end and not again)
         if refused and all(refused):
             repeated = any(target == by and op["at"] < end + AFTER_S for _, end, target in self._repeating)
+            repeated |= op["at"] < self._flushed + AFTER_S
             fatal = not (repeated or self._may_lose_locks(by, op["at"] - LATE_S, op["at"]))
             self._verdict.add("refused-job", fatal, f"{by} in {op['log']}: {kind} {op['jobs'][:5]} at {op['at']}")
 

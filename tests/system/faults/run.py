@@ -156,7 +156,7 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
             world.client(kind, topic, names[topic], plan.rate, late=topic == PAYMENTS, version=own)
         work_begins(history, clients)
         about = {"node_timeout_s": world.node_timeout_s, "server": server, "voters": world.voters}
-        log.add("run", "ok", seed=plan.seed, **about)
+        log.add("run", "ok", seed=plan.seed, service=plan.service, **about)
         possible = VOTER_FAULTS if world.voters else FAULTS
         if plan.service:
             possible = SERVICE_FAULTS
