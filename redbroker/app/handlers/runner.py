@@ -74,7 +74,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             log.error("Group %r of %s: %s", subscription.group, subscription.topic.name, wrong)
         self.postponed: dict[TopicPartition, asyncio.Task[None]] = {}
         """Partitions of retry topics whose next record is not due, with the task that resumes them."""
-        self._read_early: dict[TopicPartition, tuple[int, int]] = {}
+        self._read_early: dict[TopicPartition, tuple[int, float]] = {}
         """The end and the time of the last poll that had a retry with a timestamp in the future."""
         self._discard: set[TopicPartition] = set()  # skip their records of the current poll: they are read again
         self.consumer = Consumer(
@@ -270,12 +270,13 @@ class SubscriptionRunner(Runner, RebalanceListener):
         Otherwise it would hold up all later retries of the partition.
         """
         now_ms, retry = self._clock.now_ms(), self.subscription.retry
-        end, read_ms = self._read_early.get(partition, (0, 0))
-        if record.offset >= end or read_ms > now_ms:
+        end, read_s = self._read_early.get(partition, (0, 0.0))
+        if record.offset >= end:
             if record.timestamp_ms <= now_ms:
                 return history.due_ms
-            _, read_ms = self._read_early[partition] = self.consumer.polled_to(partition), now_ms
+            _, read_s = self._read_early[partition] = self.consumer.polled_to(partition), self._clock.now_s()
         own_pause_ms = round(retry.pause_s(min(history.attempts, retry.attempts)) * 1000)
+        read_ms = now_ms - round((self._clock.now_s() - read_s) * 1000)  # also if the clock was set since then
         return min(history.due_ms, read_ms + max(history.due_ms - record.timestamp_ms, own_pause_ms))
 
     async def _postpone(self, partition: TopicPartition, offset: int, due_ms: int) -> None:
