@@ -155,6 +155,7 @@ class AckedPipeline(Pipeline):
         self._count: Any = 0  # the reply to the last WAIT
         self._late = False
         self._others = 0  # clients in that count that are no replicas
+        self._strangers = 0  # those of them that are not among the replicas in sync either
         self._listed = 0  # clients in the last ROLE
         self._new_until_s = 0.0
         self._wanted = 0
@@ -211,9 +212,11 @@ class AckedPipeline(Pipeline):
     def _wait_for(self, waiting: Sequence[AckedCommand]) -> tuple[int, int]:
         """How many replication clients the next WAIT asks for, and its longest timeout in ms."""
         self._wanted = max(each.replicas for each in waiting)
+        clients = self._wanted + self._others
         if self._needs_fewer(min(each.replicas for each in waiting)):
             self._wanted = max(self._wanted, len(self.in_sync.members))
-        return self._wanted + self._others, WAIT_SLICE_MS
+            clients = max(clients, self._wanted + self._strangers)
+        return clients, WAIT_SLICE_MS
 
     def _needs_fewer(self, replicas: int) -> bool:
         """Whether a script needs fewer replicas than there are. Then it also waits for all that are in sync."""
@@ -309,6 +312,7 @@ class AckedPipeline(Pipeline):
     def _note_non_replicas(self, clients: Sequence[Sequence[bytes]], names: tuple[Names, ...], acked: int) -> None:
         """Note the other clients. If they are new, or replicas are missing, one may be a replica: read the topology."""
         self._others = max(0, self._count - acked)
+        self._strangers = max(0, self._count - count_acked(clients, self._count, {*names, *self.in_sync.members}))
         now, found = self._loop.time(), non_replicas(clients, names)
         if found != self.non_replicas:
             self.non_replicas, self._new_until_s = found, now + NEW_CLIENT_S

@@ -15,11 +15,12 @@ can promote a replica that has left.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable, Sequence
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.discovery import CLIENT_TIMEOUT_S, read_info
-from redbroker.engine.redis.replicas import NEVER, Names, Replica, count_acked
+from redbroker.engine.redis.replicas import Names, Replica, count_acked
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import Address
 
@@ -40,7 +41,7 @@ class ReplicasInSync:
         self._access, self._refresh = access, refresh
         self._missing: set[Names] = set()
         self._left: dict[Names, tuple[Address, float]] = {}  # with the time when it left
-        self._newest = NEVER  # the highest offset of a replica after the last WAIT
+        self._mark, self._marked_s = 0, -math.inf  # an offset that a replica had lately, and when
         self._loop = asyncio.get_running_loop()
 
     def listed(self, replicas: Iterable[Replica]) -> None:
@@ -61,12 +62,14 @@ class ReplicasInSync:
         self._ask(self.members.keys() - running)
 
     def add_caught_up(self, clients: Sequence[Sequence[bytes]]) -> None:
-        """After each WAIT: one that has left joins again if it has all that another had after the WAIT before."""
+        """After each WAIT: one that has left joins again if it has all that another had at most `SLOW_S` ago."""
         if not (self._left and clients):
             return
         offsets = {(host, port): int(offset) for host, port, offset in clients}
-        before, self._newest = self._newest, max(offsets.values())
-        least = max(1, min(before, self._newest))  # offsets begin anew if the master restarts
+        now, newest = self._loop.time(), max(1, *offsets.values())
+        least = min(self._mark, newest) if now - self._marked_s < SLOW_S else newest
+        if now - self._marked_s >= SLOW_S / 2:
+            self._mark, self._marked_s = newest, now
         for names in [names for names in self._left if any(offsets.get(name, 0) >= least for name in names)]:
             self.members[names], _ = self._left.pop(names)
 
@@ -86,7 +89,7 @@ class ReplicasInSync:
         while names in self._missing:
             limit_s = await self._limit_s(self.members[names])
             if names in self._missing and self._loop.time() - began_s >= limit_s:
-                self._left[names], self._newest = (self.members.pop(names), self._loop.time()), NEVER
+                self._left[names], self._marked_s = (self.members.pop(names), self._loop.time()), -math.inf
                 self._missing.remove(names)
                 break
             self._refresh()

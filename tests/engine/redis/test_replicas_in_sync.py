@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -11,6 +12,8 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.redis import discovery, replicas_in_sync
+from redbroker.engine.redis.replicas import Replica
+from redbroker.engine.storage import Address
 from redbroker.operations.doctor.findings import rule_of
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
@@ -131,3 +134,22 @@ async def test_a_replica_that_is_back_is_waited_for_at_once(monkeypatch: pytest.
                 await asyncio.sleep(0.1)
             replica.command("REPLICAOF", "NO", "ONE")
             assert await put(engine, timeout_ms=900) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("every_ms", "behind_ms", "joins"), [(1, 30, True), (700, 30, True), (10, 2_000, False), (3_000, 2_000, False)]
+)
+async def test_a_replica_joins_again_unless_it_is_a_second_late(
+    monkeypatch: pytest.MonkeyPatch, every_ms: int, behind_ms: int, joins: bool
+) -> None:
+    monkeypatch.setattr(replicas_in_sync, "read_info", AsyncMock(side_effect=OSError))
+    in_sync = replicas_in_sync.ReplicasInSync(None, list)
+    in_sync.listed([Replica(Address("b", 1), ((b"b", b"1"),))])
+    in_sync.listed([])
+    await asyncio.gather(*in_sync.asking.values())
+    assert not in_sync.members
+    for at in range(10_000, 10_000 + 500 * every_ms, every_ms):  # one byte per millisecond
+        in_sync.add_caught_up([(b"a", b"1", b"%d" % at), (b"b", b"1", b"%d" % (at - behind_ms))])
+        await asyncio.sleep(every_ms / 1000)
+    assert bool(in_sync.members) == joins
