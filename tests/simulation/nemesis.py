@@ -25,6 +25,7 @@ STEADY = ("events-writes",)
 """The results of streams are only known if this client runs from the beginning to the end."""
 RESET_CHANCE = 0.3
 """That connections break before a master dies. Then clients repeat writes that only this master has."""
+WHILE_FULL_CHANCE, FULL_S = 0.05, 3.0
 WITH_DELAYS = ("delayed-writes", "function-sends")
 """A job of a sender whose clock is an hour ahead is due an hour later, long after the run."""
 
@@ -50,6 +51,11 @@ class Nemesis:
     async def round(self) -> None:
         """Faults of clients, of Redis, or of both."""
         dice, clients = self._dice, [each for each in self._world.clients if each.kind not in STEADY]
+        handlers = [each for each in clients if each.kind == "sdk-handlers"]
+        if handlers and dice.random() < WHILE_FULL_CHANCE:
+            await self.kill_while_full(dice.choice(handlers))
+            self._history.add("healed", "ok")
+            return
         of_clients, of_redis = dice.choice([(1, 0), (1, 0), (2, 0), (0, 1), (1, 1), (1, 1)])
         faults = [dice.choice(self._of_clients)(each) for each in dice.sample(clients, min(of_clients, len(clients)))]
         await asyncio.gather(*faults, *(dice.choice(self._of_redis)() for _ in range(of_redis)))
@@ -64,6 +70,14 @@ class Nemesis:
             self._world.kill(client)
             await self._hold()
             self._world.replace(client)
+
+    async def kill_while_full(self, client: Client) -> None:
+        """It can commit offsets, but its retries wait in its memory. Single faults would rarely meet like this."""
+        self._begin("fill-memory", "redis")
+        self._redis.used_share = 0.99
+        await asyncio.sleep(self._dice.uniform(0, FULL_S))
+        await self.kill(client)
+        self._redis.used_share = 0
 
     async def pause(self, client: Client) -> None:
         if await self._at_some_await(client):
