@@ -155,7 +155,7 @@ class AckedPipeline(Pipeline):
         self._count: Any = 0  # the reply to the last WAIT
         self._late = False
         self._others = 0  # clients in that count that are no replicas
-        self._strangers = 0  # those of them that are not among the replicas in sync either
+        self._others_unknown = 0  # those of them that are not among the replicas in sync either
         self._listed = 0  # clients in the last ROLE
         self._new_until_s = 0.0
         self._wanted = 0
@@ -215,7 +215,7 @@ class AckedPipeline(Pipeline):
         clients = self._wanted + self._others
         if self._needs_fewer(min(each.replicas for each in waiting)):
             self._wanted = max(self._wanted, len(self.in_sync.members))
-            clients = max(clients, self._wanted + self._strangers)
+            clients = max(clients, self._wanted + self._others_unknown)
         return clients, WAIT_SLICE_MS
 
     def _needs_fewer(self, replicas: int) -> bool:
@@ -312,7 +312,8 @@ class AckedPipeline(Pipeline):
     def _note_non_replicas(self, clients: Sequence[Sequence[bytes]], names: tuple[Names, ...], acked: int) -> None:
         """Note the other clients. If they are new, or replicas are missing, one may be a replica: read the topology."""
         self._others = max(0, self._count - acked)
-        self._strangers = max(0, self._count - count_acked(clients, self._count, {*names, *self.in_sync.members}))
+        known = count_acked(clients, self._count, {*names, *self.in_sync.members})
+        self._others_unknown = max(0, self._count - known)
         now, found = self._loop.time(), non_replicas(clients, names)
         if found != self.non_replicas:
             self.non_replicas, self._new_until_s = found, now + NEW_CLIENT_S
