@@ -16,7 +16,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.broker.quotas import overdrawn
 from redbroker.engine.keys import ResultKeys
-from redbroker.engine.metadata.topic import Topic
+from redbroker.engine.metadata.topic import NAME_LENGTH_MAX, Topic
 from redbroker.engine.shares.results import digest, second_id
 from redbroker.jobs.call_format import format_of
 from redbroker.jobs.changes import QueueChanges
@@ -51,6 +51,9 @@ RUNNING = TypeAdapter(tuple[Text, dict[Text, Ms]])
 
 def require(ctx: RequestContext, rights: Sequence[Right], queue: str) -> list[Topic]:
     """Raise unless the client has the rights on the group of a queue, and on all its topics. Returns these."""
+    if len(queue) > NAME_LENGTH_MAX:
+        message = f"The name of a queue has at most {NAME_LENGTH_MAX} characters."
+        raise KafkaError(ErrorCode.INVALID_TOPIC_EXCEPTION, message)
     topics = QueueChanges(ctx.engine, queue).topics
     for right in rights:
         ctx.require(right, queue)

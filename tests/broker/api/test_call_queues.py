@@ -239,3 +239,9 @@ async def test_a_job_without_a_state_is_not_cancelled_through_another_queue(shop
     await shop.call("add", data=a_job(("job-id", ID.encode()), ("job-result", b"")), unique="x", delay_ms=60_000)
     assert (await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="cancel", job="x")).outcome == "done"
     assert await RedisStore(shop.engine, "bank.jobs").begin(ID, 1, 60_000, 60_000)
+
+
+async def test_a_name_that_no_queue_can_have_is_not_stored(shop: Team) -> None:
+    for call in CALLS:
+        assert await shop.call(call, queue="shop." + "x" * 245) is ErrorCode.INVALID_TOPIC_EXCEPTION, call
+    assert await shop.engine.results.read(ID) is None
