@@ -50,7 +50,7 @@ FAULTS = {
         "queues", "engine/lua/acknowledge.lua", "to < offset or holder ~= owner or", "to < offset or"
     ),
     "a delayed job that is sent again is stored again": Planted(
-        "queues", "engine/lua/delay.lua", "if is_done(delayed, id) then", "if false then"
+        "queues", "engine/lua/delay.lua", "if is_done(delayed, id) or ", "if "
     ),
     "a job whose lock has ended runs again although it was cancelled": Planted(
         "functions", "engine/lua/begin_job.lua", "if cancel then", "if false then"

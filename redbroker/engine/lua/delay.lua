@@ -18,7 +18,7 @@ local SAMPLES = 5 -- each call looks at so many unique keys, and deletes those t
 
 local topic, local_start, first_offset = unpack(redis.call('HMGET', state, 'id', 'start', 'first'))
 if topic ~= topic_id then return wrong_topic(topic) end
-if is_done(delayed, id) then
+if is_done(delayed, id) or redis.call('HEXISTS', delayed_batches, id) == 1 then
   write_for_wait(unique)
   return id
 end

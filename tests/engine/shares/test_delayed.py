@@ -293,3 +293,10 @@ async def test_a_repeated_call_writes_so_that_wait_covers_the_first_one(valkey: 
             await call()
             assert int(valkey.info("rdb_changes_since_last_save")) > before
         assert await engine.delayed.count(topic, 0) == 0
+
+
+async def test_an_id_with_another_unique_key_does_not_replace_a_record(engine: Engine, topic: Topic) -> None:
+    id = new_id()
+    for number, unique in enumerate(("a", "b", "")):
+        await add(engine, topic, number, 60_000, id, unique)
+    assert [(each.unique, each.batch) for each in await engine.delayed.next(topic, 0, 5)] == [("a", a_record(0))]
