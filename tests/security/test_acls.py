@@ -139,7 +139,6 @@ def test_a_mistake_is_explained(change: dict[str, object]) -> None:
     assert acl._replace(**change).mistake()  # type: ignore[arg-type]
 
 
-@pytest.mark.real_time("measures short times")
 def test_ten_thousand_acls_cost_no_more_than_ten() -> None:
     def nanoseconds(count: int) -> float:
         acls = [

@@ -72,7 +72,6 @@ async def test_a_batch_with_many_results_is_divided(case: str, monkeypatch: pyte
     assert max(sizes) <= most
 
 
-@pytest.mark.real_time("measures short times")
 async def test_slow_functions_do_not_stop_the_heartbeats(app: RedBroker) -> None:
     """All records together need 1.5 s. A group waits for heartbeats only as long as its session."""
     pauses = [0.0]

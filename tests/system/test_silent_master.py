@@ -117,7 +117,6 @@ def place() -> Iterator[Place]:
 
 
 @pytest.mark.parametrize("client", [with_librdkafka, with_the_sdk], ids=["librdkafka", "sdk"])
-@pytest.mark.real_time("measures short times")
 def test_records_of_other_masters_come_as_ever(place: Place, client: Callable[[Reader], None]) -> None:
     """For a consumer at the end and for a new one. When the master is back, both get all records once and in order."""
     silent, served = place.spread("spread")

@@ -78,7 +78,6 @@ async def test_a_large_frame_is_rejected_before_the_login(server: Server, client
 
 
 @pytest.mark.parametrize("log_in", [LoginClient.plain, LoginClient.scram])
-@pytest.mark.real_time("measures short times")
 async def test_all_failures_look_alike(server: Server, log_in: Any) -> None:
     times_s = []
     for name, password in (("alice", "wrong"), ("bob", PASSWORD)):

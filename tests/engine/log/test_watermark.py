@@ -91,7 +91,6 @@ async def test_a_replica_stays_in_sync_when_a_new_second_begins(log: Log, topic:
         assert isinstance(result := await put(log, topic, acks=-1), Appended), result
 
 
-@pytest.mark.real_time("measures short times")
 async def test_a_waiting_reader_gets_records_with_acks_1_as_soon_as_the_replica_has_them(
     topic: Topic, master: Server
 ) -> None:

@@ -161,7 +161,6 @@ async def spread(masters_alone: Cluster) -> AsyncIterator[SpreadTopic]:
 
 
 @pytest.mark.parametrize("met", [True, False], ids=["met before", "never met"])
-@pytest.mark.real_time("measures short times")
 async def test_a_master_that_hangs_delays_only_the_first_read_of_others(spread: SpreadTopic, met: bool) -> None:
     if met:
         assert await spread.answered_without(None) == list(range(PARTITIONS))
