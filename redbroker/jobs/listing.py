@@ -41,6 +41,8 @@ STATES = ("waiting", "running", "retrying", "delayed")
 LIMIT_MAX = 1_000
 ARGUMENTS_SHOWN, NAME_SHOWN = 1_000, 200
 READ_BYTES, RANGES_AT_ONCE, AT_ONCE = 65_536, 1_000, 10
+PAGE_BYTES = 64 << 20
+"""A page ends early when so many bytes were read for it."""
 SEARCHES_MAX = 50
 """A page ends early after so many calls that find no job."""
 DELAYED = re.compile(r"(\d{1,16})-([0-9a-f]*)", re.ASCII)
@@ -61,7 +63,7 @@ class Found(NamedTuple):
 async def list_jobs(engine: Engine, queue: str, state: str, *, after: str = "", limit: int = 50) -> dict[str, Any]:
     """{jobs, next}: rows, and the `after` of the next page, or None. Raises KafkaError and UsageError.
 
-    If very many jobs in another state come first, a page can be short or empty, and still have a next one.
+    If jobs are large, or very many in another state come first, a page can be short or empty, and have a next one.
     """
     if state not in STATES:
         raise UsageError(f"there is no state {state}; a job is {', '.join(STATES[:-1])} or {STATES[-1]}")
@@ -71,7 +73,7 @@ async def list_jobs(engine: Engine, queue: str, state: str, *, after: str = "", 
     cursor: str | None = after
     async with contextlib.aclosing(listing.after(after)) as found:
         async for each in found:
-            if len(jobs) == limit or searches == SEARCHES_MAX:
+            if len(jobs) == limit or searches == SEARCHES_MAX or (jobs and listing.nbytes > PAGE_BYTES):
                 break
             cursor, searches = each.cursor, searches + (each.row is None)
             jobs += [each] if each.row else []
@@ -85,7 +87,7 @@ class Listing:
 
     def __init__(self, engine: Engine, queue: str, state: str, limit: int) -> None:
         self._engine, self._queue, self._state, self._limit = engine, queue, state, limit
-        self._levels = level_names(queue)
+        self._levels, self.nbytes = level_names(queue), 0
         topics = QueueChanges(engine, queue).topics
         self._partitions = [(topic, number) for topic in topics for number in range(topic.partitions)]
         self._read: tuple[SharePartition, range, dict[int, ConsumerRecord]] | None = None
@@ -156,6 +158,7 @@ class Listing:
             if not (batches := (found := raised(result)).batches):
                 return None
             records = dict[int, ConsumerRecord]()
+            self.nbytes += found.nbytes
             for stored, jobs in jobs_in(self._engine, read, batches):
                 end = stored.next_offset
                 if is_hidden(stored, found.aborted):
@@ -186,6 +189,7 @@ class Listing:
             batches = await asyncio.gather(*map(delayed.waiting_batch, places))
             for (due_ms, id, _), place, batch in zip(jobs, places, batches, strict=True):
                 row = None
+                self.nbytes += len(batch or b"")
                 for _, time_ms, key, value, headers in iter_records(batch) if batch else ():
                     record = ConsumerRecord(place.topic.name, place.number, -1, time_ms, key, value, headers)
                     row = self._row(record, 0, due_ms, id) | ({"sent_ms": None} if due_ms > now_ms else {})

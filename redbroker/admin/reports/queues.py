@@ -18,6 +18,7 @@ The modules of jobs are imported when a report needs them: each worker and comma
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -114,13 +115,16 @@ async def jobs(engine: Engine, asked: Question) -> dict[str, Any] | None:
 
 
 async def _next_delayed(engine: Engine, topics: Collection[Topic]) -> list[dict[str, Any]]:
-    """The first jobs that wait for their time."""
+    """The first jobs that wait for their time. Only these are loaded, because jobs can be large."""
     partitions = [(topic, number) for topic in topics for number in range(topic.partitions)]
-    found = await values(engine.delayed.next(*each, DELAYED_SHOWN) for each in partitions)
+    times = await values(engine.delayed.after(*each, 0, "", DELAYED_SHOWN) for each in partitions)
+    first = sorted((job, at) for at, some in enumerate(times) if not isinstance(some, KafkaError) for job in some)
+    counts = Counter(at for _, at in first[:DELAYED_SHOWN])
+    found = await values(engine.delayed.next(*partitions[at], count) for at, count in counts.items())
     return [
         {"due_ms": each.due_ms, "id": each.id, "unique": each.unique or None}
         | {"key": text_or_base64(record.key), "value": text_or_base64(record.value)}
-        for each in sorted(job for some in found if not isinstance(some, KafkaError) for job in some)[:DELAYED_SHOWN]
+        for each in sorted(job for some in found if not isinstance(some, KafkaError) for job in some)
         for record in iter_records(each.batch)
     ]
 

@@ -114,5 +114,5 @@ async def _count(
     return {
         "open": max(0, held + new - len(cancelled) + passed), "done": max(0, read - held - passed),
         "cancelled": len(cancelled), "delayed": state.later + state.late,
-        "schedules": 0 if number else len(await engine.delayed.schedules(topic)),
+        "schedules": 0 if number else await engine.delayed.count_schedules(topic),
     }  # fmt: skip

@@ -20,6 +20,7 @@ from redbroker.engine.metadata.topic import NAME_LENGTH_MAX, Topic
 from redbroker.engine.shares.results import digest, second_id
 from redbroker.jobs.call_format import format_of
 from redbroker.jobs.changes import QueueChanges
+from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import level_names, state_id
 from redbroker.jobs.redis_store import RedisStore
 from redbroker.jobs.store import Ms, Text
@@ -36,13 +37,15 @@ if TYPE_CHECKING:
 SENDER, READER, MEMBER = (Right.WRITE_TOPIC,), (Right.READ_TOPIC,), (Right.READ_GROUP, Right.READ_TOPIC)
 RIGHTS: dict[str, Sequence[Right]] = {
     "create": (Right.DESCRIBE_TOPIC, Right.DESCRIBE_CONFIGS_GROUP),
-    **dict.fromkeys(("add", "register", "schedule"), SENDER),
+    **dict.fromkeys(("add", "register"), SENDER),
+    "schedule": (*SENDER, *MEMBER),  # it can replace another one, and its jobs use the quota of the members
     **dict.fromkeys(("read", "find", "scheduled"), READER),
     **dict.fromkeys(("cancel", "cancel_unique", "send_due", "begin_unique", "begin", "note", "end"), MEMBER),
     **dict.fromkeys(("acknowledge", "copied", "report"), MEMBER),
 }
 STORING = frozenset({"add", "register", "schedule", "send_due", "begin_unique", "begin", "note", "end", "report"})
 PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, HEADERS_MAX = 65_536, (1 << 20) + 1, 1_000
+SCHEDULES_MAX = 10_000
 REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288}
 Seconds = Annotated[float, Field(ge=-1e12, le=1e12)]
 PERIODS = TypeAdapter(list[tuple[Text, Ms, Ms, Ms, Ms, Seconds, Seconds]])
@@ -63,10 +66,20 @@ def require(ctx: RequestContext, rights: Sequence[Right], queue: str) -> list[To
     return topics
 
 
+def check_quota(quota: str, ctx: RequestContext) -> None:
+    """Raise if the longest pause of the client cannot make up for what it has used."""
+    if ctx.broker.quotas.exceeded(quota, ctx) and ctx.throttle_ms >= PAUSE_S_MAX * 1000:
+        raise overdrawn(quota)
+
+
 def topic_among(topics: Sequence[Topic], topic_id: UUID, number: int) -> Topic | KafkaError:
     """The topic with this id and partition. That of another queue is unknown."""
     found = next((each for each in topics if each.id == topic_id and 0 <= number < each.partitions), None)
     return found or KafkaError(ErrorCode.UNKNOWN_TOPIC_ID, "The queue has no such topic or partition.")
+
+
+def no_topic() -> KafkaError:
+    return KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "The queue has no topic.")
 
 
 class OwnResults:
@@ -97,12 +110,15 @@ class OwnResults:
         return partial(self._change, name)
 
     async def _change(self, name: str, id: str, *args: Any, **fields: Any) -> Any:
-        """The scripts also write into a full Redis. There, jobs must end, but get no new key and no progress."""
+        """In a full Redis, and without a topic, jobs must end, but get no new key and no progress."""
         ctx, results, key, second = self._ctx, self._results, id, second_id(id, self._queue)
         job, other = await asyncio.gather(results.read(id, brief=True), results.read(second, brief=True))
         if job.queue != self._queue if job else other:  # the second key stays when the first one expires
             key, job = second, other
-        if rejection := ctx.engine.pressure.rejection(ResultKeys(ctx.settings.key_prefix, key).result):
+        rejection = ctx.engine.pressure.rejection(ResultKeys(ctx.settings.key_prefix, key).result)
+        if await ctx.engine.topics.find(self._queue) is None:
+            rejection = no_topic()
+        if rejection:
             if name == "register":
                 raise rejection
             fields.pop("progress", None)
@@ -111,6 +127,8 @@ class OwnResults:
                 return None if name == "store" else name == "begin"
             if key != id and await results.queue_of(self._of_user(id)) is None:
                 await results.note(self._of_user(id), queue=self._queue)
+        elif name == "register" and job.sent and not all(ctx.allows(each, self._queue, quiet=True) for each in MEMBER):
+            args = self._queue, job.sent, max(0, Origin.of(job).due_ms - job.now_ms)  # a sender can only repeat it
         try:
             return await getattr(results, name)(key, *args, **fields)
         except KafkaError as error:
@@ -124,9 +142,9 @@ async def run(call: Any, ctx: RequestContext) -> bytes:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the SDK. fix: update it")
     topics = [] if name == "read" and not queue else require(ctx, rights, queue)  # `OwnResults` finds the queue
     quota = PRODUCER_BYTES if name in STORING else CONSUMER_BYTES if rights is READER else None
-    if quota and quotas.exceeded(quota, ctx) and ctx.throttle_ms >= PAUSE_S_MAX * 1000:
-        raise overdrawn(quota)
-    nbytes, results = len(call.arguments) + len(call.data or b""), cast("Results", OwnResults(ctx, queue))
+    if quota:
+        check_quota(quota, ctx)
+    nbytes, results = len(queue) + len(call.arguments) + len(call.data or b""), cast("Results", OwnResults(ctx, queue))
     try:
         arguments = await arguments_of(call, topics, ctx)
         store = RedisStore(ctx.engine, queue, ctx.settings.storage_timeout_ms / 1000, results)
@@ -154,8 +172,7 @@ async def charge_schedule(queue: str, name: str, ctx: RequestContext) -> None:
     """A schedule will send one more job: count it for the quota of the client."""
     for topic in QueueChanges(ctx.engine, queue).topics:
         if schedule := await ctx.engine.delayed.find_schedule(topic, name):
-            if ctx.broker.quotas.exceeded(PRODUCER_BYTES, ctx) and ctx.throttle_ms >= PAUSE_S_MAX * 1000:
-                raise overdrawn(PRODUCER_BYTES)
+            check_quota(PRODUCER_BYTES, ctx)
             ctx.broker.quotas.use(PRODUCER_BYTES, len(schedule.batch), ctx)
 
 
@@ -172,8 +189,8 @@ async def arguments_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) 
                 await ctx.engine.topics.reload()
                 topic = topic_among(require(ctx, RIGHTS[name], call.queue), *place)
             given["topic"] = raised(topic)
-    if "\n" in given.get("text", ""):
-        raise ValueError("The times of a schedule are one line.")
+    if name == "schedule":
+        await check_schedule(given["topic"], given["name"], given["text"], ctx)
     if name in ("add", "schedule"):
         data = checked_batch(given["topic"], data, given.get("due_ms") or int(time() * 1000) + given.get("delay_ms", 0))
     elif len(data) > (most := RESULT_BYTES_MAX if name == "end" else PROGRESS_BYTES_MAX):
@@ -183,7 +200,7 @@ async def arguments_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) 
     elif name == "end" and given["level"] not in level_names(call.queue):
         raise ValueError("The level is no topic of the queue.")
     elif name == "create" and await ctx.engine.topics.find(call.queue) is None:
-        raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "The queue has no topic.")
+        raise no_topic()
     elif name == "acknowledge":
         edges = [edge for _, first, last, _ in given["endings"] for edge in (2 * first, 2 * last + 1)]
         if any(before >= after for before, after in pairwise(edges)):
@@ -192,6 +209,18 @@ async def arguments_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) 
         for text in filter(None, given["texts"].values()):
             check_report(given["part"], text)
     return given | {"data": data} if "data" in types else given
+
+
+async def check_schedule(topic: Topic, name: str, text: str, ctx: RequestContext) -> None:
+    """Raise unless the topic can store it."""
+    if "\n" in text:
+        raise ValueError("The times of a schedule are one line.")
+    delayed = ctx.engine.delayed
+    if await delayed.count_schedules(topic) >= SCHEDULES_MAX and not await delayed.find_schedule(topic, name):
+        raise KafkaError(
+            ErrorCode.POLICY_VIOLATION,
+            f"The topic has {SCHEDULES_MAX:,} schedules. fix: cancel some, or let one job send the others",
+        )
 
 
 def checked_batch(topic: Topic, batch: bytes, time_ms: int) -> bytes:

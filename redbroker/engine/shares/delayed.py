@@ -232,6 +232,11 @@ class Delayed:
                     found[name.decode()] = Schedule.unpack(value)._replace(batch=b"")
         return found
 
+    async def count_schedules(self, topic: Topic) -> int:
+        """How many schedules a topic has."""
+        key = self._keys(topic, 0).schedules
+        return int(await self._storage.call(key, "HLEN", key))
+
     async def next_schedules(self, topic: Topic) -> dict[str, Schedule]:
         """Those that are due first, with their batches: a limited number and size."""
         keys, call, found = self._keys(topic, 0), self._storage.call, dict[str, Schedule]()

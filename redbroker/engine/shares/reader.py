@@ -121,6 +121,13 @@ class Span(NamedTuple):
             (each.next_offset for each in self.batches if each.next_offset - self.first_offset >= most), self.end
         )
 
+    def end_within(self, max_bytes: int) -> int:
+        """The offset after the first batches that fit into `max_bytes`, or after a larger one."""
+        for place, each in enumerate(self.batches):
+            if (max_bytes := max_bytes - len(each.batch)) < 0 and place:
+                return each.base_offset
+        return self.end
+
     def divided(self, offset: int) -> tuple[Span, Span]:
         """The batches that have records before an offset, and those that have records from there on."""
         place = bisect_right(self.batches, offset, key=NEXT_OFFSET)
@@ -212,8 +219,9 @@ class ShareReader:
     async def read(
         self, partitions: Sequence[tuple[Topic, int]], *, max_records: int, max_bytes: int, whole: bool = False
     ) -> list[Delivery | KafkaError]:
-        """Lock up to `max_records` records, and return them with their batches, about `max_bytes`.
+        """Lock up to `max_records` records, and return them with their batches.
 
+        New records have at most `max_bytes`, or one larger batch. The same holds for those that are due again.
         Partitions that come first have an advantage. `whole`: do not divide a batch, even if it has more records.
         """
         if self._shares.is_paused(self._group):
@@ -226,7 +234,8 @@ class ShareReader:
         unread = [each for each in sources if each not in results and not (max_records and self._has_few_new(each))]
         await self._read_new(unread, results, max_bytes, committed)
         due = [each for each in sources if each not in results and self._is_due(each)]
-        for some in portions(due, max_records) if max_records > 0 else ():
+        largest = max((each.share.partition.batch_bytes_max for each in due), default=1)
+        for some in portions(due, min(max_records, max(1, max_bytes // largest))) if max_records > 0 else ():
             acquire = partial(
                 self._acquire, limits=limits, most=max_records // len(some), max_bytes=max_bytes // len(some),
                 whole=whole, committed=committed,
@@ -427,7 +436,9 @@ class ShareReader:
                 _, found = await asyncio.gather(read(), acquire(end=end, announced_epoch=epoch))
                 new = source.new
             else:
-                found = await acquire(end=new.end_with(most) if whole else new.end)
+                end = new.end_with(most) if whole else new.end
+                may_exceed = most * source.share.partition.batch_bytes_max > max_bytes
+                found = await acquire(end=min(end, new.end_within(max_bytes)) if may_exceed else end)
         finally:
             source.wanted -= most
             source.acquired.set()

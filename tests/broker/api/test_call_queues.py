@@ -5,10 +5,11 @@ from __future__ import annotations
 import time
 from typing import Any
 
+import orjson
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.api import call_queues, change_queue
+from redbroker.broker.api import call_queues, change_queue, report
 from redbroker.engine.keys import ResultKeys
 from redbroker.engine.log.log import Append
 from redbroker.jobs.call_format import CALLS_MAX, JSON_BYTES_MAX, format_of
@@ -21,7 +22,7 @@ from tests.support.queue_calls import ID, Call, Team
 from tests.support.worker import DirectWorker, a_batch, only
 
 CALLS = [name for name in vars(Calls) if not name.startswith("_")]
-SENDING = {"add", "register", "schedule"}
+SENDING = {"add", "register"}
 DENIED = (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZATION_FAILED)
 
 
@@ -42,7 +43,7 @@ async def test_a_prefix_is_enough_for_each_call_and_none_reaches_another_team(wo
 @pytest.mark.parametrize(
     ("right", "name", "allowed"),
     [
-        (Right.WRITE_TOPIC, "shop.jobs", {*CALLS} - SENDING),
+        (Right.WRITE_TOPIC, "shop.jobs", {*CALLS} - {"schedule", *SENDING}),
         (Right.READ_TOPIC, "shop.jobs", {"create", *SENDING}),
         (Right.READ_TOPIC, "shop.jobs.high", {"create", *SENDING}),
         (Right.READ_GROUP, "shop.jobs", {"create", "read", "find", "scheduled", *SENDING}),
@@ -245,3 +246,45 @@ async def test_a_name_that_no_queue_can_have_is_not_stored(shop: Team) -> None:
     for call in CALLS:
         assert await shop.call(call, queue="shop." + "x" * 245) is ErrorCode.INVALID_TOPIC_EXCEPTION, call
     assert await shop.engine.results.read(ID) is None
+
+
+async def test_a_queue_without_a_topic_gets_no_states(shop: Team) -> None:
+    assert [await shop.call(call, queue="shop.other") for call in ("begin", "note", "end")] == [True, False, None]
+    assert await shop.engine.results.read(ID) is None
+
+
+async def test_a_sender_cannot_change_what_is_known_of_a_job(shop: Team) -> None:
+    await shop.deny(Right.READ_GROUP)
+    assert [await shop.call("register", function=name) for name in ("first", "second")] == [None, None]
+    assert orjson.loads((await shop.engine.results.read(ID)).sent)["function"] == "first"
+
+
+async def test_at_the_limit_schedules_can_only_be_replaced(shop: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("redbroker.broker.requests.queue_calls.SCHEDULES_MAX", 2)
+    assert [await shop.call("schedule", name=name) for name in "abca"] == [True, True, ErrorCode.POLICY_VIOLATION, True]
+
+
+async def test_a_report_loads_only_the_jobs_that_it_shows_and_counts_them_for_the_quota(
+    shop: Team, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    team = Team(shop.worker, "shop", await shop.worker.topic("shop.wide", partitions=3))
+    ids, load, counts = [f"{number:016}" for number in range(30)], team.engine.delayed.next, []
+    await team.call("create")
+    for at, id in enumerate(ids):
+        await team.call("add", id=id, number=at % 3, delay_ms=60_000 * (at + 1), data=a_batch(b"x" * 10_000))
+    monkeypatch.setattr(team.engine.delayed, "next", lambda *args: counts.append(args[2]) or load(*args))
+    await team.limit("consumer_byte_rate", 1_000)
+    first, second = [await team.worker.send(report.API, 0, report="queue", name="shop.wide") for _ in "12"]
+    assert ([each["id"] for each in orjson.loads(first.json)["next_delayed"]], sum(counts)) == (ids[:10], 10)
+    assert first.throttle_time_ms and "consumer_byte_rate" in second.error_message
+
+
+async def test_large_jobs_give_short_pages(shop: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("redbroker.jobs.listing.PAGE_BYTES", 250_000)
+    for number in range(3):
+        await shop.engine.log.append([Append.of(shop.topic, 0, a_batch(bytes(100_000)))], acks=1, timeout_ms=1_000)
+        await shop.call("add", id=f"{number:016}", due_ms=5, data=a_batch(bytes(100_000)))
+    pages = [{"next": "", "jobs": []}]
+    while (after := pages[-1]["next"]) is not None:
+        pages.append(await list_jobs(shop.engine, "shop.jobs", "waiting", after=after))
+    assert [len(each["jobs"]) for each in pages[1:]] == [2, 2, 2]

@@ -79,3 +79,17 @@ async def test_an_acknowledgement_of_very_many_ranges_ends_early(worker: DirectW
         )
     assert await shop.call("acknowledge", endings=[["accept", 0, 2**40, 0]]) == [0]
     assert await shop.call("acknowledge", endings=[["accept", 11_999, 11_999, 0]]) == [], "it is still locked"
+
+
+@pytest.mark.parametrize("max_bytes", [1, 25_000])
+async def test_all_partitions_share_the_bytes_of_a_request(shop: Team, max_bytes: int) -> None:
+    team, batch = Team(shop.worker, "shop", await shop.worker.topic("shop.wide", partitions=5)), a_batch(bytes(10_000))
+    await team.call("create")
+    for number in [*range(5)] * 4:
+        await team.engine.log.append([Append.of(team.topic, number, batch)], acks=1, timeout_ms=1_000)
+    partitions, sizes = [Partition(team.topic.id, number) for number in range(5)], []
+    await team.lock(partitions=partitions)  # the worker keeps the other jobs
+    for _ in range(19):
+        response = await team.lock(partitions=partitions, max_records=100, max_bytes=max_bytes)
+        sizes.append(sum(len(each.records) for each in response.partitions))
+    assert (sum(sizes), max(sizes)) == (19 * len(batch), max(1, max_bytes // len(batch)) * len(batch))
