@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, TypeVar
+from weakref import WeakValueDictionary
 
 from redbroker.admin.caller import Caller
 from redbroker.admin.over_redis import OverRedis
@@ -58,7 +59,7 @@ class Broker:
     __slots__ = (
         "_delayed", "audit", "authorizer", "budget", "client_certificates", "closed_log", "copies", "draining",
         "encoded_topics", "engine", "failed_log", "fetch_sessions", "following", "leader_epochs", "leaving", "logins",
-        "metrics", "quotas", "reading", "settings", "share_sessions",
+        "metrics", "quotas", "reading", "settings", "share_sessions", "turns",
     )  # fmt: skip
 
     def __init__(
@@ -83,6 +84,7 @@ class Broker:
         self.failed_log = FoldedLog(logging.getLogger("redbroker.broker.dispatch"))
         self.budget = FrameBudget(settings.frame_bytes_in_flight_max, ())  # the server sets its own
         self.reading = 0  # Fetch requests that read from Redis now
+        self.turns = WeakValueDictionary[tuple[str, str], asyncio.Semaphore]()  # see `queue_quotas.turn`
         self.leaving = False
         self.draining = asyncio.Event()
         self.following: set[Follower] = set()

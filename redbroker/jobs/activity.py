@@ -10,6 +10,7 @@ A later version may add keys, and items at the end of a row. Kafka's clients and
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
+log = logging.getLogger(__name__)
+
+FUNCTIONS_MAX = 2_000
 PERIOD_MS, HOUR_MS = 300_000, 3_600_000
 RATE_MS_MIN = 10_000
 
@@ -50,25 +54,33 @@ def record_key(topic: Topic, number: int, offset: int) -> str:
 
 async def functions_of(engine: Engine, queue: str) -> list[dict[str, Any]]:
     """The attempts of the last hour by function. `per_minute` is for the last five to ten minutes."""
-    now_ms, periods = await engine.activity.now_ms(queue), defaultdict[str, list[Period]](list)
+    first_ms = now_ms = await engine.activity.now_ms(queue)
+    recent_ms = now_ms - now_ms % PERIOD_MS - PERIOD_MS
+    sums = defaultdict[str, defaultdict[str, float]](lambda: defaultdict(int))
     for report in (await engine.activity.read(queue, "functions")).values():
+        if len(sums) > FUNCTIONS_MAX:
+            log.warning("Queue %r has more than %d functions, so some attempts are not counted", queue, FUNCTIONS_MAX)
+            break
         await asyncio.sleep(0)
         for row in orjson.loads(report.text):
             if (each := Period(*row[: len(Period._fields)])).start_ms > now_ms - HOUR_MS - PERIOD_MS:
-                periods[each.function].append(each)
-    recent_ms = now_ms - now_ms % PERIOD_MS - PERIOD_MS
-    first_ms = min((each.first_ms for some in periods.values() for each in some), default=now_ms)
+                first_ms, total = min(first_ms, each.first_ms), sums[each.function]
+                total["recent"] += each.succeeded + each.failed if each.start_ms >= recent_ms else 0
+                total["succeeded"] += each.succeeded
+                total["failed"] += each.failed
+                total["seconds"] += each.total_s
+                total["longest_s"] = max(each.longest_s, total["longest_s"])
     minutes = max(RATE_MS_MIN, now_ms - max(recent_ms, first_ms)) / 60_000
     return [
         {
             "function": name,
-            "per_minute": sum(each.succeeded + each.failed for each in some if each.start_ms >= recent_ms) / minutes,
-            "succeeded": sum(each.succeeded for each in some),
-            "failed": sum(each.failed for each in some),
-            "mean_s": sum(each.total_s for each in some) / sum(each.succeeded + each.failed for each in some),
-            "longest_s": max(each.longest_s for each in some),
+            "per_minute": total["recent"] / minutes,
+            "succeeded": total["succeeded"],
+            "failed": total["failed"],
+            "mean_s": total["seconds"] / (total["succeeded"] + total["failed"]),
+            "longest_s": total["longest_s"],
         }
-        for name, some in sorted(periods.items())
+        for name, total in sorted(sums.items())
     ]
 
 
@@ -77,6 +89,7 @@ async def running_of(engine: Engine, queue: str, members: Iterable[str]) -> dict
     found = await engine.activity.read(queue, "running", list(members))
     now_ms, running = await engine.activity.now_ms(queue) if found else 0, dict[str, Running]()
     for member, (time_ms, text) in found.items():
+        await asyncio.sleep(0)
         report = orjson.loads(text)
         jobs = {key: max(0, now_ms - time_ms + ms) / 1000 for key, ms in report["jobs"].items()}
         running[member] = Running(report["process"], jobs)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.base.types import ConsumerRecord
 from redbroker.engine.log.log import Read
-from redbroker.engine.shares.delayed import DelayedRecord, Place, new_id, own_key
+from redbroker.engine.shares.delayed import NEXT_BYTES, DelayedRecord, Place, new_id, own_key
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.batches import jobs_in
 from redbroker.jobs.origin import Origin, no_result
@@ -90,7 +90,7 @@ class QueueChanges:
 
     async def _cancel(self, job: FoundJob) -> Outcome:
         id, record = id_of(job.record), job.record
-        if wants_result(record) and OWN_ID.fullmatch(id) and self.is_own(await self._results.read(id)):
+        if wants_result(record) and OWN_ID.fullmatch(id) and self.is_own(await self._results.read(id, brief=True)):
             await self._results.note(id, queue=self._queue)  # its sender may not have stored that yet
             place = Place(job.topic, record.partition, id, record.offset, unique_of(record))
             return "done" if await self.cancel_by_id(id, result_ms(record), place) else "finished"
@@ -136,7 +136,7 @@ class QueueChanges:
 
         Repeat it until that is 0. Schedules stay.
         """
-        found = await self._engine.delayed.next(topic, number, AT_ONCE)
+        found = await self._engine.delayed.next(topic, number, AT_ONCE, max_bytes=NEXT_BYTES)
         await asyncio.gather(*(self._take_out(topic, number, each.key, each.id) for each in found))
         return len(found)
 
@@ -152,7 +152,7 @@ class QueueChanges:
             needs_mark = gone.offset >= 0 and key == own_key(id)  # without a text, a process looks only at the result
             if (needs_mark and not is_out) or (gone.batch and not any(map(wants_result, iter_records(gone.batch)))):
                 return
-            if not self.is_own(stored := await self._results.read(id)):
+            if not self.is_own(stored := await self._results.read(id, brief=True)):
                 return
             keep_ms = TTL_MS if stored is None else Origin.of(stored).keep_ms
             cancelled, keep_ms = no_result(id, self._queue, "cancelled"), max(keep_ms, TTL_MS * needs_mark)
@@ -185,7 +185,7 @@ class QueueChanges:
             return await self._change("run", job)
         batch = with_time(job.batch, min(record.timestamp_ms, await engine.delayed.now_ms(job.topic)))
         await engine.delayed.advance(job.topic, record.partition, DelayedRecord(0, id, job.key, batch))
-        if (stored := await self._results.read(id)) is not None and stored.sent and self.is_own(stored):
+        if (stored := await self._results.read(id, brief=True)) is not None and stored.sent and self.is_own(stored):
             await self._results.note(id, sent=dataclasses.replace(Origin.of(stored), due_ms=0).pack())
         return "done"
 
@@ -204,7 +204,7 @@ class QueueChanges:
             places.append(Place(topics[named[1]], int(named[2]), "", int(named[3])))
         if not OWN_ID.fullmatch(name):
             return places
-        stored = await self._results.read(name)
+        stored = await self._results.read(name, brief=True)
         origin = Origin() if stored is None else Origin.of(stored)
         if (known := topics.get(origin.topic)) is not None and str(known.id) == origin.topic_id:
             return [*places, Place(known, origin.partition, name, origin.offset, origin.unique)]

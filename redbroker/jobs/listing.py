@@ -28,7 +28,7 @@ from redbroker.engine.shares.delayed import APPENDED, Place
 from redbroker.engine.shares.reader import is_hidden
 from redbroker.engine.shares.shares import HeldRange
 from redbroker.jobs.activity import record_key, running_of
-from redbroker.jobs.batches import jobs_in
+from redbroker.jobs.batches import BYTES_MAX, jobs_in
 from redbroker.jobs.changes import RECORD, QueueChanges
 from redbroker.jobs.records import ID, OWN_ID, PRIORITIES, id_of, level_names, unique_of
 from redbroker.wire.records import iter_records
@@ -184,16 +184,13 @@ class Listing:
             )
             first += [(*each, at) for (at, _), jobs in zip(some, found, strict=True) for each in jobs]
             first = sorted(each for each in first if each[0] <= end_ms)[: self._limit + 1]
-        for jobs in portions(first, AT_ONCE):
-            places = [Place(*self._partitions[at], id) for _, id, at in jobs]
-            batches = await asyncio.gather(*map(delayed.waiting_batch, places))
-            for (due_ms, id, _), place, batch in zip(jobs, places, batches, strict=True):
-                row = None
-                self.nbytes += len(batch or b"")
-                for _, time_ms, key, value, headers in iter_records(batch) if batch else ():
-                    record = ConsumerRecord(place.topic.name, place.number, -1, time_ms, key, value, headers)
-                    row = self._row(record, 0, due_ms, id) | ({"sent_ms": None} if due_ms > now_ms else {})
-                yield Found(f"{due_ms}-{id}", row)
+        for due_ms, id, at in first:  # one by one, because jobs can be large
+            batch, row = await delayed.waiting_batch(place := Place(*self._partitions[at], id)), None
+            self.nbytes += len(batch or b"")
+            for _, time_ms, key, value, headers in iter_records(batch) if batch else ():
+                record = ConsumerRecord(place.topic.name, place.number, -1, time_ms, key, value, headers)
+                row = self._row(record, 0, due_ms, id) | ({"sent_ms": None} if due_ms > now_ms else {})
+            yield Found(f"{due_ms}-{id}", row)
         if len(first) > self._limit:  # some were appended meanwhile, and had no row
             async for each in self._beside_log(*first[-1][:2]):
                 yield each
@@ -215,7 +212,8 @@ def call_of(value: bytes | None) -> tuple[str | None, str | None]:
     """The function of a job and its arguments as text; in a queue with one worker, None and the value."""
     function = None
     with contextlib.suppress(ValueError, TypeError, KeyError):
-        if value and value.lstrip()[:1] == b"{" and isinstance((call := from_json(value))["function"], str):
+        is_object = value and len(value) <= BYTES_MAX and value.lstrip()[:1] == b"{"
+        if value and is_object and isinstance((call := from_json(value))["function"], str):
             function, value = call["function"][:NAME_SHOWN], to_json(call["arguments"])
     text = None if value is None else value[: 4 * ARGUMENTS_SHOWN + 4].decode(errors="backslashreplace")
     return function, text if text is None or len(text) <= ARGUMENTS_SHOWN else text[: ARGUMENTS_SHOWN - 1] + "…"

@@ -15,6 +15,7 @@ from redbroker.engine.shares.delayed import Place, Schedule, new_id
 from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.results import second_id
 from redbroker.engine.shares.shares import EXHAUSTED, REJECTED, Acknowledgement, AcquiredRange, ShareLimits
+from redbroker.jobs.batches import BYTES_MAX
 from redbroker.jobs.changes import STORE_S, QueueChanges, with_time
 from redbroker.jobs.origin import Origin, no_result
 from redbroker.jobs.records import function_of, level_names, wants_result
@@ -138,26 +139,26 @@ class RedisStore:
         for name, schedule in (await self._delayed.next_schedules(topic)).items():
             found[name] = ""
             with contextlib.suppress(ValueError):
-                found[name] = function_of(next(iter_records(schedule.batch)).value)
+                if len(schedule.batch) <= BYTES_MAX:
+                    found[name] = function_of(next(iter_records(schedule.batch)).value)
         return found
 
-    async def send_due(self, topic: Topic, sent: list[str]) -> tuple[dict[str, int], int | None]:
+    async def send_due(self, topic: Topic, sent: list[str]) -> tuple[list[str], int | None]:
         now_ms, wait_ms, due = await self._delayed.due_schedules(topic)
-        if due.keys() <= set(sent):
-            return dict.fromkeys(due, 0), wait_ms
-        sizes = await values(self._send(topic, name, schedule, now_ms) for name, schedule in due.items())
-        return dict(zip(due, map(raised, sizes), strict=True)), wait_ms
+        if not due.keys() <= set(sent):
+            for each in await values(self._send(topic, name, schedule, now_ms) for name, schedule in due.items()):
+                raised(each)
+        return list(due), wait_ms
 
-    async def _send(self, topic: Topic, name: str, schedule: Schedule, now_ms: int) -> int:
+    async def _send(self, topic: Topic, name: str, schedule: Schedule, now_ms: int) -> None:
         """Send the job of a schedule, unless another process does."""
         try:
             due_ms = next_ms(*times_of(schedule.text), now_ms)
         except ValueError as error:  # stored by another version
             log.error("%s: the schedule %r cannot be used: %s", topic.name, name, error)
             await self._delayed.schedule(topic, name, schedule._replace(next_ms=now_ms + UNUSABLE_MS), schedule)
-            return 0
-        batch = with_time(schedule.batch, schedule.next_ms)
-        return len(batch) * await self._delayed.fire(topic, name, schedule, due_ms, batch)
+        else:
+            await self._delayed.fire(topic, name, schedule, due_ms, with_time(schedule.batch, schedule.next_ms))
 
     def watch_schedules(self, topic: Topic) -> Wait:
         return partial(self._delayed.wait_for_schedules, topic, self._delayed.schedules_version(topic), SCHEDULES_S)

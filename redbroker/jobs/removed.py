@@ -68,11 +68,11 @@ async def end_results(engine: Engine, queue: str, ids: Iterable[str], reason: st
     """Store one of `REASONS` as the result of these jobs, unless they have ended. Raises KafkaError."""
 
     async def end(id: str) -> None:
-        job = await engine.results.read(id)
+        job = await engine.results.read(id, brief=True)
         if job is not None and job.queue == queue and (job.value is None or job.cancel):
-            value = job.value or no_result(id, queue, "cancelled" if job.cancel else reason)
+            value = no_result(id, queue, "cancelled" if job.cancel else reason) if job.value is None else b""
             keep_ms = max(TTL_MS, Origin.of(job).keep_ms)
             await engine.results.store(id, value, keep_ms, cancelled=reason == "cancelled")
 
-    for some in portions([*filter(OWN_ID.fullmatch, ids)], AT_ONCE):
+    for some in portions([*filter(OWN_ID.fullmatch, dict.fromkeys(ids))], AT_ONCE):
         await asyncio.gather(*map(end, some))

@@ -59,8 +59,8 @@ class Calls(Protocol):
 
     async def send_due(
         self, topic: Topic, sent: Annotated[list[str], Field(max_length=SENT_MAX)]
-    ) -> tuple[dict[str, int], int | None]:
-        """Send the jobs of some due schedules, unless all were just `sent`. Returns their bytes, and `wait_ms`."""
+    ) -> tuple[list[str], int | None]:
+        """Send the jobs of some due schedules, unless all were just `sent`. Returns their names, and `wait_ms`."""
 
     async def read(self, id: Id) -> StoredJob | None:
         """All that is stored of a job. With an empty name, the store finds those of any queue."""

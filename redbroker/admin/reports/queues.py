@@ -11,14 +11,14 @@ Reports about one queue are None if it does not exist.
 `workers` is the number of processes, and `oldest_s` the age of the oldest job that is not finished. Dead letters that
 were resent do not count. `configs` are those of the group, which limit workers with Kafka's clients. If a partition
 cannot be read, `error` has the reason, and the numbers are None. Without the right to them, `dead_letters`,
-`next_delayed` and `configs` are None.
+`next_delayed` and `configs` are None. A worker returns only the beginning of a large job, with `is_cut`.
 
 The modules of jobs are imported when a report needs them: each worker and command would load pydantic.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+import contextlib
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 AT_ONCE = 50
-DELAYED_SHOWN = 10
+DELAYED_SHOWN, SHOWN_BYTES = 10, 65_536
 NUMBERS = (*groups.BACKLOG, "dead_letters", "workers", "oldest_s")
 
 
@@ -118,15 +118,19 @@ async def _next_delayed(engine: Engine, topics: Collection[Topic]) -> list[dict[
     """The first jobs that wait for their time. Only these are loaded, because jobs can be large."""
     partitions = [(topic, number) for topic in topics for number in range(topic.partitions)]
     times = await values(engine.delayed.after(*each, 0, "", DELAYED_SHOWN) for each in partitions)
-    first = sorted((job, at) for at, some in enumerate(times) if not isinstance(some, KafkaError) for job in some)
-    counts = Counter(at for _, at in first[:DELAYED_SHOWN])
-    found = await values(engine.delayed.next(*partitions[at], count) for at, count in counts.items())
-    return [
-        {"due_ms": each.due_ms, "id": each.id, "unique": each.unique or None}
-        | {"key": text_or_base64(record.key), "value": text_or_base64(record.value)}
-        for each in sorted(job for some in found if not isinstance(some, KafkaError) for job in some)
-        for record in iter_records(each.batch)
-    ]
+    known = [(at, some) for at, some in enumerate(times) if not isinstance(some, KafkaError)]
+    first = sorted((job, at, skip) for at, some in known for skip, job in enumerate(some))[:DELAYED_SHOWN]
+    rows, most = list[dict[str, Any]](), SHOWN_BYTES if engine.workers.node_id >= 0 else None
+    for _, at, skip in first:
+        with contextlib.suppress(KafkaError):
+            rows += [
+                {"due_ms": each.due_ms, "id": each.id, "unique": each.unique or None}
+                | {"key": text_or_base64(key and key[:most]), "value": text_or_base64(value and value[:most])}
+                | ({"is_cut": True} if most and max(len(key or b""), len(value or b"")) > most else {})
+                for each in await engine.delayed.next(*partitions[at], 1, skip)
+                for _, _, key, value, _ in iter_records(each.batch)
+            ]
+    return rows
 
 
 async def _row(engine: Engine, seen: Mapping[str, Any], asked: Question) -> dict[str, Any]:

@@ -76,6 +76,6 @@ class Scheduler:
             due, wait_ms = await self._store.send_due(topic, sent)
             if not due:
                 return wait_ms
-            if due.keys() <= set(sent):
+            if set(due) <= set(sent):
                 return PAUSE_MS
             sent = [*due, *sent][:SENT_MAX]

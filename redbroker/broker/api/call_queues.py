@@ -5,7 +5,8 @@
 * The calls of a request run at the same time. Each has its own error, and none waits for an event.
 * Those that can read much take turns. When they have used the bytes or the time of a request, the others do not begin.
   They are THROTTLING_QUOTA_EXCEEDED, and the client sends them again.
-* Calls that store count for the client's quota to produce, those that read for its quota to consume.
+* Calls that store count for the client's quota to produce, those that read or cancel for its quota to consume.
+  The jobs that a call loads count, too. Acknowledgements are free.
 """
 
 from __future__ import annotations

@@ -2,17 +2,20 @@
 
 * `change` is cancel, run, pause, resume or empty; another one is UNSUPPORTED_VERSION. `redbroker/admin/queues.py` has
   the rights of each, and `redbroker/admin/cluster.py` the outcomes.
+* The jobs that it loads count for the client's quota to consume; with run, for its quota to produce.
 """
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 from redbroker.admin.queues import RIGHTS, rights_for
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.queue_calls import charge_schedule
+from redbroker.broker.requests.queue_quotas import turn
+from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES
 from redbroker.security.rights import Right
 
 API = api(
@@ -33,6 +36,7 @@ API = api(
         outcome           str
     """,
 )
+QUOTAS = {"cancel": CONSUMER_BYTES, "empty": CONSUMER_BYTES, "run": PRODUCER_BYTES}
 
 
 @API
@@ -42,6 +46,5 @@ async def change_queue(request: Any, ctx: RequestContext) -> Any:
     await ctx.engine.topics.reload()
     for right, name in rights_for(request.change, request.queue, ctx.engine.topics.all()):
         ctx.require(right, name)
-    if request.change == "run":
-        await charge_schedule(request.queue, request.job, ctx)
-    return API.Response(outcome=await ctx.cluster.change_queue(request.queue, request.change, request.job))
+    async with turn(request.change, QUOTAS[request.change], ctx) if request.change in QUOTAS else nullcontext():
+        return API.Response(outcome=await ctx.cluster.change_queue(request.queue, request.change, request.job))

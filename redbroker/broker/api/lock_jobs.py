@@ -129,7 +129,7 @@ def reader_of(request: Any, ctx: RequestContext, on_dead: OnDead) -> ShareReader
     check_member(queue, request.member_id)
     if not (0 < request.lock_ms <= MAX_MS and 0 < request.alone_from <= request.attempts_max <= ATTEMPTS_MAX):
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"A job needs a lock, and 1 to {ATTEMPTS_MAX} attempts.")
-    in_flight_max = min(request.in_flight_max, IN_FLIGHT_MAX)
+    in_flight_max = max(1, min(request.in_flight_max, IN_FLIGHT_MAX))
     limits = ShareLimits(request.lock_ms, request.attempts_max, in_flight_max, True, True, request.alone_from)
 
     async def exists() -> bool:

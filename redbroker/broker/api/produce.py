@@ -100,6 +100,7 @@ ZSTD_SINCE, ZSTD = 7, 4
 UNKNOWN_OFFSET = -1
 WRITE_TOPIC = Right.WRITE_TOPIC  # in Python 3.11, the attribute of an enum is slow
 
+READ_BYTES_MAX = 1 << 20
 COMPRESSION_THREADS = ThreadPoolExecutor(2, "compression")
 """Each thread may need twice 128 MiB for the records of one batch."""
 
@@ -123,7 +124,7 @@ async def produce(request: Any, ctx: RequestContext) -> Any:
     by_id = ctx.version >= IDS_SINCE
     found: dict[Any, Topic | ErrorCode] = {}
     responses, appends, pending = [], [], []
-    error_code = 0
+    error_code = nbytes = 0
     order = ctx.connection.append_order
     place = order.reserve() if order.reserved else None
     try:
@@ -141,7 +142,7 @@ async def produce(request: Any, ctx: RequestContext) -> Any:
                 results.append(result)
                 try:
                     append = checked(topic, part, request, ctx.version)
-                    if needs_thread(append, now_ms):
+                    if needs_thread(append, now_ms, nbytes := nbytes + len(append.batch)):
                         place = place or order.reserve()
                         loop = asyncio.get_running_loop()
                         append = await loop.run_in_executor(COMPRESSION_THREADS, converted, append, now_ms)
@@ -234,12 +235,15 @@ def checked(topic: Topic | ErrorCode, part: Any, request: Any, version: int) -> 
     return Append(topic, part.index, batch, header)
 
 
-def needs_thread(append: Append, now_ms: int) -> bool:
-    """Return True if `converted` compresses or decompresses. This may take a second for a small batch."""
+def needs_thread(append: Append, now_ms: int, nbytes: int = 0) -> bool:
+    """Return True if `converted` compresses or decompresses. This may take a second for a small batch.
+
+    The same if it reads the records, and the request is large: up to this batch, it has `nbytes`.
+    """
     topic, header = append.topic, append.header
     if topic.codec is not None and topic.codec != header.codec:
         return True
-    return bool(header.attributes and header.codec) and (
+    return bool((header.attributes and header.codec) or nbytes > READ_BYTES_MAX) and (
         topic.compacted or topic.timestamp_before_max_ms < now_ms or not is_plausible(header, now_ms)
     )
 

@@ -3,7 +3,7 @@
 * `redbroker/admin/reports/index.py` lists the reports. Another name is UNSUPPORTED_VERSION.
 * A report omits the topics, groups and transactional ids that the client may not describe.
 * A queue needs the right on its group and on all its topics. Its jobs need Read on the topics.
-* The reports on a queue have jobs, so they count for the client's quota to consume.
+* The jobs that a report on a queue loads count for the client's quota to consume.
 * Where an open transaction begins, and which dead letters were resent, needs Read on the topic.
 * `group.hidden_retries` has names and counts of the retry topics of a group, with Read on their source.
 * The report `principal` is the name of the client itself, and needs no right.
@@ -11,6 +11,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -23,7 +24,7 @@ from redbroker.base.errors import ErrorCode, KafkaError, UsageError, without_ser
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics
-from redbroker.broker.requests.queue_calls import check_quota
+from redbroker.broker.requests.queue_quotas import turn
 from redbroker.security.quotas import CONSUMER_BYTES
 from redbroker.security.rights import Right
 
@@ -80,7 +81,6 @@ async def report(request: Any, ctx: RequestContext) -> Any:
         ctx.require(right, request.name)
     await refresh_topics(ctx)
     if has_jobs := request.report.partition(".")[0] == "queue":
-        check_quota(CONSUMER_BYTES, ctx)
         for name in topic_names(ctx.engine.topics.all(), request.name):
             ctx.require(Right.READ_TOPIC if request.report == "queue.jobs" else Right.DESCRIBE_TOPIC, name)
     asked = Question(
@@ -95,9 +95,7 @@ async def report(request: Any, ctx: RequestContext) -> Any:
         options={each.name: each.value for each in request.options},
     )
     try:
-        json = orjson.dumps(await REPORTS[request.report](ctx.engine, asked))
+        async with turn("report", CONSUMER_BYTES, ctx) if has_jobs else nullcontext():
+            return API.Response(json=orjson.dumps(await REPORTS[request.report](ctx.engine, asked)))
     except UsageError as error:
         raise KafkaError(ErrorCode.INVALID_REQUEST, str(error)) from None
-    if has_jobs:
-        ctx.broker.quotas.use(CONSUMER_BYTES, len(json), ctx)
-    return API.Response(json=json)

@@ -14,8 +14,9 @@ import orjson
 from pydantic import Field, TypeAdapter, ValidationError
 
 from redbroker.base.errors import ErrorCode, KafkaError, raised
-from redbroker.broker.quotas import overdrawn
+from redbroker.broker.requests.queue_quotas import check_quota
 from redbroker.engine.keys import ResultKeys
+from redbroker.engine.loads import count_load, counting_loads
 from redbroker.engine.metadata.topic import NAME_LENGTH_MAX, Topic
 from redbroker.engine.shares.results import digest, second_id
 from redbroker.jobs.call_format import format_of
@@ -24,10 +25,10 @@ from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import level_names, state_id
 from redbroker.jobs.redis_store import RedisStore
 from redbroker.jobs.store import Ms, Text
-from redbroker.security.quota_rates import PAUSE_S_MAX
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES
 from redbroker.security.rights import Right
-from redbroker.wire.records import build_batch, iter_records
+from redbroker.wire.record_set import count_headers
+from redbroker.wire.records import HEADER_BYTES, build_batch, iter_records
 from redbroker.wire.validation import check_produced
 
 if TYPE_CHECKING:
@@ -44,11 +45,12 @@ RIGHTS: dict[str, Sequence[Right]] = {
     **dict.fromkeys(("acknowledge", "copied", "report"), MEMBER),
 }
 STORING = frozenset({"add", "register", "schedule", "send_due", "begin_unique", "begin", "note", "end", "report"})
+FREE = frozenset({"create", "acknowledge", "copied"})
 PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, HEADERS_MAX = 65_536, (1 << 20) + 1, 1_000
 SCHEDULES_MAX = 10_000
 REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288}
 Seconds = Annotated[float, Field(ge=-1e12, le=1e12)]
-PERIODS = TypeAdapter(list[tuple[Text, Ms, Ms, Ms, Ms, Seconds, Seconds]])
+PERIODS = TypeAdapter[Any](Annotated[list[tuple[Text, Ms, Ms, Ms, Ms, Seconds, Seconds]], Field(fail_fast=True)])
 RUNNING = TypeAdapter(tuple[Text, dict[Text, Ms]])
 
 
@@ -64,12 +66,6 @@ def require(ctx: RequestContext, rights: Sequence[Right], queue: str) -> list[To
             if each.name != queue:
                 ctx.require(right, each.name)
     return topics
-
-
-def check_quota(quota: str, ctx: RequestContext) -> None:
-    """Raise if the longest pause of the client cannot make up for what it has used."""
-    if ctx.broker.quotas.exceeded(quota, ctx) and ctx.throttle_ms >= PAUSE_S_MAX * 1000:
-        raise overdrawn(quota)
 
 
 def topic_among(topics: Sequence[Topic], topic_id: UUID, number: int) -> Topic | KafkaError:
@@ -116,7 +112,9 @@ class OwnResults:
         if job.queue != self._queue if job else other:  # the second key stays when the first one expires
             key, job = second, other
         rejection = ctx.engine.pressure.rejection(ResultKeys(ctx.settings.key_prefix, key).result)
-        if await ctx.engine.topics.find(self._queue) is None:
+        if job and job.value is not None:
+            count_load(await results.value_bytes(key))  # the scripts load it
+        if not (await ctx.engine.topics.find(self._queue) or QueueChanges(ctx.engine, self._queue).topics):
             rejection = no_topic()
         if rejection:
             if name == "register":
@@ -141,10 +139,19 @@ async def run(call: Any, ctx: RequestContext) -> bytes:
     if (rights := RIGHTS.get(name)) is None:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the SDK. fix: update it")
     topics = [] if name == "read" and not queue else require(ctx, rights, queue)  # `OwnResults` finds the queue
-    quota = PRODUCER_BYTES if name in STORING else CONSUMER_BYTES if rights is READER else None
-    if quota:
-        check_quota(quota, ctx)
-    nbytes, results = len(queue) + len(call.arguments) + len(call.data or b""), cast("Results", OwnResults(ctx, queue))
+    if name in FREE:
+        return await result_of(call, topics, ctx)
+    check_quota(quota := PRODUCER_BYTES if name in STORING else CONSUMER_BYTES, ctx)
+    with counting_loads() as loads:
+        try:
+            return await result_of(call, topics, ctx)
+        finally:
+            quotas.use(quota, len(queue) + len(call.arguments) + len(call.data or b"") + loads.nbytes, ctx)
+
+
+async def result_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> bytes:
+    """The same for a client that has the rights and the quota."""
+    name, queue, results = call.call, call.queue, cast("Results", OwnResults(ctx, call.queue))
     try:
         arguments = await arguments_of(call, topics, ctx)
         store = RedisStore(ctx.engine, queue, ctx.settings.storage_timeout_ms / 1000, results)
@@ -154,26 +161,12 @@ async def run(call: Any, ctx: RequestContext) -> bytes:
                 ctx.require(Right.DESCRIBE_TOPIC, each)
             async with ctx.changing("create queue", queue=queue):
                 await store.create(**arguments)
-        result = await getattr(store, name)(**arguments)
-        encoded = format_of(name).result.dump_json(result)
-        nbytes += sum(result[0].values()) if name == "send_due" else len(encoded)
-        return encoded
+        return format_of(name).result.dump_json(await getattr(store, name)(**arguments))
     except ValidationError as error:
         first = error.errors()[0] if error.error_count() < 100 else {"loc": ("arguments",), "msg": "Many are wrong"}
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"{'.'.join(map(str, first['loc']))}: {first['msg']}.") from None
     except ValueError as error:
         raise KafkaError(ErrorCode.INVALID_REQUEST, str(error)) from None
-    finally:
-        if quota:
-            quotas.use(quota, nbytes, ctx)
-
-
-async def charge_schedule(queue: str, name: str, ctx: RequestContext) -> None:
-    """A schedule will send one more job: count it for the quota of the client."""
-    for topic in QueueChanges(ctx.engine, queue).topics:
-        if schedule := await ctx.engine.delayed.find_schedule(topic, name):
-            check_quota(PRODUCER_BYTES, ctx)
-            ctx.broker.quotas.use(PRODUCER_BYTES, len(schedule.batch), ctx)
 
 
 async def arguments_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> dict[str, Any]:
@@ -228,10 +221,11 @@ def checked_batch(topic: Topic, batch: bytes, time_ms: int) -> bytes:
     header = check_produced(batch, topic.max_message_bytes, topic.name)
     if header.count != 1 or header.attributes or header.producer_id >= 0:
         raise KafkaError(ErrorCode.INVALID_RECORD, "A job is one record, without compression and producer id.")
+    if count_headers(batch[HEADER_BYTES:]) > HEADERS_MAX:  # before they are decoded, which takes long
+        raise KafkaError(ErrorCode.INVALID_RECORD, f"A job has at most {HEADERS_MAX:,} headers.")
     [record] = iter_records(batch)
-    if len(record.headers) > HEADERS_MAX or (topic.compacted and record.key is None):
-        message = f"A job has at most {HEADERS_MAX:,} headers. In a compacted topic, it must have a key."
-        raise KafkaError(ErrorCode.INVALID_RECORD, message)
+    if topic.compacted and record.key is None:
+        raise KafkaError(ErrorCode.INVALID_RECORD, "In a compacted topic, a job must have a key.")
     return build_batch([record._replace(offset=0, timestamp=time_ms)])
 
 

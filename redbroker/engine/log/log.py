@@ -25,6 +25,7 @@ from redbroker.base.types import portions
 from redbroker.engine.health.memory import AT_ONCE, PartitionMemory, partition_memory
 from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.keys import PartitionKeys
+from redbroker.engine.loads import LOADS
 from redbroker.engine.log.appends import Appended, Appends, PendingBatches
 from redbroker.engine.log.following import Follower
 from redbroker.engine.log.partitions import STEP_BYTES, STEP_ENTRIES, STEP_LOGS, Partitions, StoredBatch, stored
@@ -266,6 +267,8 @@ class Log:
                 if isinstance(result, ReadResult) and result.arriving is not None:
                     results[index] = await self._arrived(reads[index], result, max(1, left))
                     left = max(0, left - getattr(results[index], "nbytes", 0))
+        if loads := LOADS.get():
+            loads.nbytes += sum(getattr(each, "nbytes", 0) for each in results)
         return results
 
     async def _arrived(self, read: Read, result: ReadResult, max_bytes: int) -> ReadResult | KafkaError:

@@ -110,4 +110,6 @@ if #removed + #added > 0 or next_offset ~= old_next then
 end
 local earliest = (count < most or most == 0) and in_flight > 0 and redis.call('ZRANGE', due, 0, 0, 'WITHSCORES')[2]
 local wait_ms = earliest and math.max(0, tonumber(earliest) - now) or -1
-return {tonumber(epoch), next_offset, wait_ms, next_delayed(delayed, now), unpack(ranges)}
+local reply = {tonumber(epoch), next_offset, wait_ms, next_delayed(delayed, now)}
+for _, each in ipairs(ranges) do reply[#reply + 1] = each end -- too many for `unpack`
+return reply

@@ -12,7 +12,7 @@ if queue ~= '' and (redis.call('HGET', result, 'queue') or queue) ~= queue then 
 local value, cancel, sent = unpack(redis.call('HMGET', result, 'value', 'cancel', 'sent'))
 allow_when_full(result) -- finished jobs leave Redis
 if cancel then
-  redis.call('HSET', result, 'value', value or if_cancelled)
+  if not value then redis.call('HSET', result, 'value', if_cancelled) end
   expire(result, keep_ms, held)
   announce_free(result)
   return 1

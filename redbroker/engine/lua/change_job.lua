@@ -10,12 +10,12 @@
 -- USES     clock allow_when_full expire
 
 if queue ~= '' and (redis.call('HGET', result, 'queue') or queue) ~= queue then return -1 end -- of another queue
-local value, cancel = unpack(redis.call('HMGET', result, 'value', 'cancel'))
+local has_value, cancel = redis.call('HEXISTS', result, 'value') == 1, redis.call('HGET', result, 'cancel')
 allow_when_full(result) -- finished jobs leave Redis
 if queue ~= '' then redis.call('HSET', result, 'queue', queue) end
 if #ARGV >= REST then redis.call('HSET', result, unpack(ARGV, REST)) end
 if lock_ms >= 0 then
   redis.call('HSET', result, 'until', string.format('%.0f', lock_ms > 0 and clock() + lock_ms or 0))
 end
-if not (value or cancel) then expire(result, ttl_ms, held) end
+if not (has_value or cancel) then expire(result, ttl_ms, held) end
 return cancel and 1 or 0

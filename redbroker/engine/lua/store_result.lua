@@ -1,7 +1,8 @@
 -- store_result: stores the result of a job for `ttl_ms`, and announces it.
 --
 -- If Redis is full, a small result is stored, so that its job can be acknowledged. Large ones could use all the memory.
--- An error does not replace a success: an attempt that has lost its lock can end after the next one.
+-- An error does not replace a success: an attempt that has lost its lock can end after the next one. With an
+-- empty `value`, any result stays.
 --
 -- A small success is the text of its announcement, which saves a round trip. A space would end this text, so the byte 1
 -- stands for it.
@@ -13,9 +14,9 @@
 
 if queue ~= '' and (redis.call('HGET', result, 'queue') or queue) ~= queue then return -1 end -- of another queue
 local stored = string.sub(value, 1, 1) == '!' and redis.call('HGET', result, 'value')
-if stored and string.sub(stored, 1, 1) == '=' then value = stored end
+if stored and string.sub(stored, 1, 1) == '=' then value = '' end
 if #value <= 4096 then allow_when_full(result) end
-redis.call('HSET', result, 'value', value)
+if value ~= '' then redis.call('HSET', result, 'value', value) end
 if queue ~= '' then redis.call('HSET', result, 'queue', queue) end
 if cancelled == 1 then redis.call('HSET', result, 'cancel', 1) end
 expire(result, ttl_ms, held)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.types import portions
 from redbroker.engine.keys import GroupKeys
+from redbroker.engine.loads import loaded
 from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
@@ -58,7 +59,7 @@ class Activity:
             if sum(len(each or b"") for each in values) > READ_BYTES_MAX:
                 log.warning("Queue %r: only %d of %d reports on %s are read", queue, len(values), len(names), part)
                 break
-            values += await self._storage.call(key, "HMGET", key, *some)
+            values += loaded(await self._storage.call(key, "HMGET", key, *some))
         parts = {name: value.partition(b" ") for name, value in zip(names, values, strict=False) if value}
         return {name: Report(int(time_ms), text) for name, (time_ms, _, text) in parts.items()}
 

@@ -13,11 +13,13 @@ knows the next time changes the schedule by compare and set, so each time is use
 from __future__ import annotations
 
 import secrets
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import PartitionKeys, ShareKeys
+from redbroker.engine.loads import loaded
 from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
@@ -27,7 +29,7 @@ if TYPE_CHECKING:
 
 ID_CHARACTERS = 16
 UNIQUE_KEY_BYTES_MAX = 1_000
-NEXT_MAX, NEXT_BYTES, NEXT_AT_ONCE = 1_000, 4 << 20, 10
+NEXT_MAX, NEXT_BYTES = 1_000, 4 << 20
 ANY = b"any"
 APPENDED = 10**15
 """Larger than all times: the ids of appended records follow in the key `delayed`."""
@@ -149,7 +151,7 @@ class Delayed:
         """
         keys, held = self._keys(topic, number), ShareKeys(self._prefix, TopicPartition(topic.name, number), group).held
         names = keys.state, keys.shares, held, keys.delayed, keys.delayed_batches, keys.unique
-        cancelled, record, *found = await self._write(topic, "cancel_delayed", names, (group, unique, id, only))
+        cancelled, record, *found = loaded(await self._write(topic, "cancel_delayed", names, (group, unique, id, only)))
         return CancelledRecord(record.decode(), *found) if cancelled else None
 
     async def advance(self, topic: Topic, number: int, record: DelayedRecord) -> bool:
@@ -183,7 +185,7 @@ class Delayed:
         """The batch of a record that waits for its time."""
         key = self._keys(place.topic, place.number).delayed_batches
         found: bytes | None = await self._storage.call(key, "HGET", key, place.id)
-        return found
+        return loaded(found)
 
     async def begin(self, topic: str, number: int, offset: int, id: str, unique: str | None = None) -> bool:
         """A member is about to handle a record with a unique key. Returns False if the record was cancelled."""
@@ -196,19 +198,24 @@ class Delayed:
         key = self._keys(topic, number).delayed
         return int(await self._storage.call(key, "ZCOUNT", key, 0, APPENDED))
 
-    async def next(self, topic: Topic, number: int, count: int, skip: int = 0) -> list[DelayedRecord]:
-        """Up to `count` records of a partition that wait for their time, after the first `skip`."""
+    async def next(
+        self, topic: Topic, number: int, count: int, skip: int = 0, max_bytes: int = 2**50
+    ) -> list[DelayedRecord]:
+        """Up to `count` records of a partition that wait for their time, after the first `skip`.
+
+        It returns no more when they have `max_bytes`.
+        """
         keys = self._keys(topic, number)
         found = await self._storage.call(keys.delayed, "ZRANGE", keys.delayed, skip, skip + count - 1, "WITHSCORES")
         if not found:
             return []
         ids = [member[:ID_CHARACTERS].decode() for member in found[::2]]
         uniques = [member[ID_CHARACTERS:].decode() for member in found[::2]]
-        batches = await self._storage.call(keys.delayed_batches, "HMGET", keys.delayed_batches, *ids)
+        batches = await self._read_fields(keys.delayed_batches, ids, max_bytes)
         return [
             DelayedRecord(int(float(due_ms)), id, unique, batch)
-            for due_ms, id, unique, batch in zip(found[1::2], ids, uniques, batches, strict=True)
-            if batch is not None  # otherwise it is in the log
+            for due_ms, id, unique, batch in zip(found[1::2], ids, uniques, batches, strict=False)
+            if batch  # otherwise it is in the log
         ]
 
     async def after(self, topic: Topic, number: int, due_ms: int, id: str, count: int) -> list[tuple[int, str]]:
@@ -226,10 +233,12 @@ class Delayed:
     async def schedules(self, topic: Topic) -> dict[str, Schedule]:
         """The schedules of a topic by name, without their batches."""
         key, found = self._keys(topic, 0).schedules, dict[str, Schedule]()
-        for names in portions(await self._storage.call(key, "HKEYS", key), NEXT_AT_ONCE):
-            for name, value in zip(names, await self._storage.call(key, "HMGET", key, *names), strict=True):
+        names = loaded(await self._storage.call(key, "HKEYS", key))
+        while values := await self._read_fields(key, names[:NEXT_MAX]):
+            for name, value in zip(names, values, strict=False):
                 if value:
                     found[name.decode()] = Schedule.unpack(value)._replace(batch=b"")
+            del names[: len(values)]
         return found
 
     async def count_schedules(self, topic: Topic) -> int:
@@ -239,18 +248,15 @@ class Delayed:
 
     async def next_schedules(self, topic: Topic) -> dict[str, Schedule]:
         """Those that are due first, with their batches: a limited number and size."""
-        keys, call, found = self._keys(topic, 0), self._storage.call, dict[str, Schedule]()
-        for names in portions(await call(keys.schedules, "ZRANGE", keys.schedule_times, 0, NEXT_MAX - 1), NEXT_AT_ONCE):
-            values = await call(keys.schedules, "HMGET", keys.schedules, *names)
-            found |= {name.decode(): Schedule.unpack(each) for name, each in zip(names, values, strict=True) if each}
-            if sum(len(each.batch) for each in found.values()) > NEXT_BYTES:
-                break
-        return found
+        keys = self._keys(topic, 0)
+        names = loaded(await self._storage.call(keys.schedules, "ZRANGE", keys.schedule_times, 0, NEXT_MAX - 1))
+        values = await self._read_fields(keys.schedules, names)
+        return {name.decode(): Schedule.unpack(each) for name, each in zip(names, values, strict=False) if each}
 
     async def find_schedule(self, topic: Topic, name: str) -> Schedule | None:
         """The schedule with a name."""
         key = self._keys(topic, 0).schedules
-        found = await self._storage.call(key, "HGET", key, name)
+        found = loaded(await self._storage.call(key, "HGET", key, name))
         return None if found is None else Schedule.unpack(found)
 
     async def due_schedules(self, topic: Topic) -> DueSchedules:
@@ -259,7 +265,9 @@ class Delayed:
         now_ms, next_ms, *found = await self._storage.run(
             script("due_schedules"), (keys.schedules, keys.schedule_times), ()
         )
-        due = {name.decode(): Schedule.unpack(value) for name, value in zip(found[::2], found[1::2], strict=True)}
+        due = {
+            name.decode(): Schedule.unpack(loaded(value)) for name, value in zip(found[::2], found[1::2], strict=True)
+        }
         return DueSchedules(now_ms, None if next_ms < 0 else max(0, next_ms - now_ms), due)
 
     async def now_ms(self, topic: Topic) -> int:
@@ -299,6 +307,9 @@ class Delayed:
         )
 
     # --- storage -------------------------------------------------------------------------------------------------
+
+    async def _read_fields(self, key: bytes, names: Sequence[str | bytes], max_bytes: int = NEXT_BYTES) -> list[bytes]:
+        return loaded(await self._storage.run(script("read_fields"), (key,), (max_bytes, *names))) if names else []
 
     def _check_writable(self, topic: Topic, keys: PartitionKeys) -> None:
         if topic.mirror_source:

@@ -437,8 +437,9 @@ class ShareReader:
                 new = source.new
             else:
                 end = new.end_with(most) if whole else new.end
-                may_exceed = most * source.share.partition.batch_bytes_max > max_bytes
-                found = await acquire(end=min(end, new.end_within(max_bytes)) if may_exceed else end)
+                if most * source.share.partition.batch_bytes_max > max_bytes:
+                    end = min(end, new.end_within(max_bytes))
+                found = await acquire(end=end)
         finally:
             source.wanted -= most
             source.acquired.set()
@@ -450,7 +451,7 @@ class ShareReader:
             max(source.retry_s, now_s + found.delayed_ms / 1000) if found.delayed_ms >= 0 else float("inf")
         )
         moved = not found.ranges and found.next_offset != source.next_offset  # there may be records after it
-        moved |= at_once and found.next_offset < source.end
+        moved |= (at_once or (bool(new.batches) and end <= found.next_offset)) and found.next_offset < source.end
         if (
             not (moved or self.new_first)
             and sum(each.last_offset - each.first_offset + 1 for each in found.ranges) < most

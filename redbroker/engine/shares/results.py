@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.engine.keys import ResultKeys
+from redbroker.engine.loads import loaded
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
 
@@ -126,7 +127,7 @@ class Results:
         self, job_id: str, value: bytes, keep_ms: int = TTL_MS, *, cancelled: bool = False, topic: str = "",
         queue: str = "",
     ) -> None:  # fmt: skip
-        """Store a result. A later one replaces it, but no error replaces a success."""
+        """Store a result. A later one replaces it, but no error replaces a success. An empty one keeps any."""
         words = value, keep_ms, int(cancelled)
         await self._change(job_id, queue, topic, "store_result", lambda id: (*words, self._held(id, keep_ms)))
 
@@ -140,7 +141,7 @@ class Results:
 
     async def read(self, job_id: str, *, brief: bool = False) -> StoredJob | None:
         """All that is stored of a job. With `brief`, its value and progress are empty if it has them."""
-        now_ms, *words = await self._storage.run(script("read_job"), (self._key(job_id),), (int(brief),))
+        now_ms, *words = loaded(await self._storage.run(script("read_job"), (self._key(job_id),), (int(brief),)))
         if not words:
             return None
         field = dict(zip(words[::2], words[1::2], strict=True)).get
@@ -150,6 +151,11 @@ class Results:
             int(field(b"until", 0)) > now_ms, field(b"progress"), error and error.decode(errors="replace"),
             field(b"cancel") is not None, field(b"until", b""),
         )  # fmt: skip
+
+    async def value_bytes(self, job_id: str) -> int:
+        """The size of the result of a job."""
+        key = self._key(job_id)
+        return int(await self._storage.call(key, "HSTRLEN", key, "value"))
 
     async def queue_of(self, job_id: str) -> str | None:
         """The queue of a job. It is empty if that is not stored, and None if nothing is."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import Any
 
@@ -138,8 +139,8 @@ async def test_calls_count_for_quotas_but_jobs_can_always_end(shop: Team, call: 
     await shop.call("end", data=data)
     await shop.limit(quota, 1_000)
     given = {} if call == "read" else {"data": data}
-    for _ in range(2):
-        assert not isinstance(await shop.call(call, **given), ErrorCode)
+    for id in (ID, ID) if call == "read" else ("a" * 16, "b" * 16):
+        assert not isinstance(await shop.call(call, id=id, **given), ErrorCode)
         assert shop.throttle_ms > 15_000
     assert await shop.call(call, **given) is ErrorCode.KAFKA_STORAGE_ERROR
     assert (await shop.call("acknowledge"), shop.throttle_ms) == ([0], 0)
@@ -180,7 +181,8 @@ async def test_what_a_request_reads_has_a_limit(shop: Team) -> None:
     assert sum(len(each.json) for each in results) < 16 << 20
     for number in range(11):
         await shop.call("schedule", name=str(number), data=a_batch(bytes(500_000)))
-    assert len(await shop.call("scheduled")) == 10
+    assert len(await shop.call("scheduled")) == 9
+    assert len(await shop.engine.delayed.schedules(shop.topic)) == 11
 
 
 async def test_the_time_of_a_call_counts_for_the_quota(shop: Team, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -288,3 +290,31 @@ async def test_large_jobs_give_short_pages(shop: Team, monkeypatch: pytest.Monke
     while (after := pages[-1]["next"]) is not None:
         pages.append(await list_jobs(shop.engine, "shop.jobs", "waiting", after=after))
     assert [len(each["jobs"]) for each in pages[1:]] == [2, 2, 2]
+
+
+@pytest.mark.parametrize("asked", ["scheduled", "find", "cancel_unique", "begin", "queue", "queue.jobs", "empty"])
+async def test_a_request_with_a_small_response_pays_for_what_it_loads(shop: Team, asked: str) -> None:
+    for call in ("schedule", "end"):
+        await shop.call(call, data=a_batch(bytes(500_000)))
+    await shop.call("add", data=a_batch(bytes(500_000)), unique="x", delay_ms=60_000)
+    await shop.limit("producer_byte_rate" if asked == "begin" else "consumer_byte_rate", 20_000)
+    if asked in CALLS:
+        await shop.call(
+            asked, **{"find": {"unique": "x", "is_known": False}, "cancel_unique": {"unique": "x"}}.get(asked, {})
+        )
+        assert shop.throttle_ms > 10_000
+        return
+    if asked == "empty":
+        response = await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change=asked, job="")
+    else:
+        options = [report.API.request.struct("options")(*each) for each in (("state", "delayed"), ("limit", "1"))]
+        response = await shop.worker.send(report.API, 0, report=asked, name="shop.jobs", options=options)
+        assert len(response.json) < 500_000 and (b"is_cut" in bytes(response.json)) == (asked == "queue")
+    assert response.throttle_time_ms > 10_000
+
+
+async def test_many_reports_at_once_do_not_evade_the_quota(shop: Team) -> None:
+    await shop.call("schedule", data=a_batch(bytes(500_000)))
+    await shop.limit("consumer_byte_rate", 1_000)
+    sent = [shop.worker.send(report.API, 0, report="queue", name="shop.jobs") for _ in range(10)]
+    assert 1 <= [each.error_code for each in await asyncio.gather(*sent)].count(0) <= 2

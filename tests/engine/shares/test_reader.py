@@ -372,3 +372,12 @@ async def test_an_announcement_from_before_a_failover_locks_nothing(engine: Engi
     found = await acquire(announced_epoch=0)
     assert not found.ranges
     assert (await acquire(announced_epoch=found.leader_epoch)).ranges
+
+
+async def test_a_member_does_not_wait_if_its_bytes_have_ended_before_the_records(engine: Engine, topic: Topic) -> None:
+    ann = Member(engine, topic, keep=True)
+    for number in range(20):
+        await put(engine, topic, number)
+    for number in range(19):
+        assert await ann.read(max_bytes=1) == [number]
+        assert await ann.reader.wait(ann.partitions, 0.5)
