@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -15,6 +15,7 @@ T = TypeVar("T")
 class Loads:
     """What a task has loaded so far, with the tasks that it has started."""
 
+    check: Callable[[], None] | None
     nbytes: int = 0
 
 
@@ -22,13 +23,20 @@ LOADS: ContextVar[Loads | None] = ContextVar("redbroker_loads", default=None)
 
 
 @contextmanager
-def counting_loads() -> Iterator[Loads]:
-    """Count what the block loads."""
-    token = LOADS.set(loads := Loads())
+def counting_loads(check: Callable[[], None] | None = None) -> Iterator[Loads]:
+    """Count what the block loads. An outer block counts it, too. `check`: see `check_loads`."""
+    token = LOADS.set(loads := Loads(check))
     try:
         yield loads
     finally:
         LOADS.reset(token)
+        count_load(loads.nbytes)
+
+
+def check_loads() -> None:
+    """Raise KafkaError if the request must not load more. Long loops call it where they can stop."""
+    if (loads := LOADS.get()) and loads.check:
+        loads.check()
 
 
 def count_load(nbytes: int) -> None:

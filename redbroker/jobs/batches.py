@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import ConsumerRecord
-from redbroker.wire.record_set import decode_records
-from redbroker.wire.records import read_header, read_payload
+from redbroker.engine.loads import count_load
+from redbroker.wire.record_set import count_headers, decode_records
+from redbroker.wire.records import ITEM_BYTES, read_header, read_payload
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -21,15 +22,20 @@ BYTES_MAX = 2 << 20
 def jobs_in(
     engine: Engine, read: Read, batches: Iterable[StoredBatch]
 ) -> Iterator[tuple[StoredBatch, list[ConsumerRecord] | KafkaError]]:
-    """The first batches with their jobs, until they have `BYTES_MAX` after decompression."""
+    """The first batches with their jobs, until they have `BYTES_MAX` after decompression.
+
+    What is decoded counts as loaded, because a small batch can have a million headers.
+    """
     is_worker = engine.workers.node_id >= 0
     most, left = BYTES_MAX if is_worker else engine.settings.frame_bytes_max, BYTES_MAX
     for stored in batches:
         shape = ConsumerRecord, (read.topic.name, read.partition), (stored.leader_epoch,)
         try:
             payload, append_ms = read_payload(stored.batch, header := read_header(stored.batch), most)
+            count_load(len(payload) * bool(header.codec) + ITEM_BYTES * (header.count + count_headers(payload)))
             jobs = decode_records(payload, header.count, stored.base_offset, header.first_timestamp, append_ms, shape)
         except KafkaError as error:
+            count_load(BYTES_MAX)
             hint = " If it is too large for a worker, use --storage." if is_worker else ""
             yield stored, KafkaError(error.code, f"{error.message.rstrip('.')}.{hint}")
             return

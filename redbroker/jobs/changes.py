@@ -9,12 +9,13 @@ import asyncio
 import contextlib
 import dataclasses
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import AsyncIterator, Collection, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.base.types import ConsumerRecord
+from redbroker.engine.loads import check_loads
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.delayed import NEXT_BYTES, DelayedRecord, Place, new_id, own_key
 from redbroker.engine.shares.results import TTL_MS
@@ -85,7 +86,7 @@ class QueueChanges:
     async def cancel(self, name: str) -> Changed:
         """Cancel the jobs, and delete the schedule, that an operator has named. Each priority has its own texts."""
         was_waiting = await self.cancel_unique(name, self.topics)
-        outcomes = [await self._cancel(job) for job in await self._find(name)]
+        outcomes = [await self._cancel(job) async for job in self._find(name)]
         return "done" if was_waiting else best_of(outcomes)
 
     async def _cancel(self, job: FoundJob) -> Outcome:
@@ -136,6 +137,7 @@ class QueueChanges:
 
         Repeat it until that is 0. Schedules stay.
         """
+        check_loads()
         found = await self._engine.delayed.next(topic, number, AT_ONCE, max_bytes=NEXT_BYTES)
         await asyncio.gather(*(self._take_out(topic, number, each.key, each.id) for each in found))
         return len(found)
@@ -177,7 +179,7 @@ class QueueChanges:
                 batch = with_time(schedule.batch, await engine.delayed.now_ms(topic))
                 if await engine.delayed.fire(topic, name, schedule, schedule.next_ms, batch):
                     return "done"
-        return best_of([await self._run_now(job) for job in await self._find(name)])
+        return best_of([await self._run_now(job) async for job in self._find(name)])
 
     async def _run_now(self, job: FoundJob) -> Outcome:
         engine, id, record = self._engine, id_of(job.record), job.record
@@ -191,9 +193,12 @@ class QueueChanges:
 
     # --- find ----------------------------------------------------------------------------------------------------
 
-    async def _find(self, name: str) -> list[FoundJob]:
-        """The unfinished jobs with this name."""
-        return [job for place in await self._places(name) if (job := await self._unfinished(place))]
+    async def _find(self, name: str) -> AsyncIterator[FoundJob]:
+        """The unfinished jobs with this name. Any sender can use an id again, so they are loaded one by one."""
+        for place in await self._places(name):
+            check_loads()
+            if job := await self._unfinished(place):
+                yield job
 
     async def _places(self, name: str) -> list[Place]:
         """Where they can be."""

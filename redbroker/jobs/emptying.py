@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import raised
-from redbroker.base.types import portions
+from redbroker.engine.loads import check_loads
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.shares import AT_ONCE, HELD_MAX, Acknowledgement, ShareLimits
 from redbroker.jobs.removed import end_results, ids_in, offsets_in
@@ -25,8 +26,9 @@ async def skip_waiting(engine: Engine, topic: Topic, number: int, queue: str) ->
     [log] = map(raised, await engine.log.bounds([(topic, number)]))
     at, held = max(log.log_start_offset, (await share.describe()).next_offset), await share.held(0, HELD_MAX)
     while at < log.high_watermark:
+        check_loads()
         at = min(at + STEP, log.high_watermark)
-        got = await share.acquire(member, LIMITS, end=at, most=1, whole=True, begin=0, new_first=True)
+        got = await share.acquire(member, LIMITS, end=at, most=STEP, begin=0, new_first=True)
         if own := sorted(each[:2] for each in got.ranges if not each.dead):
             await end_results(engine, queue, await ids_in(engine, topic, number, [*offsets_in(own)]), "cancelled")
             await share.acknowledge(member, LIMITS, [Acknowledgement("accept", *each) for each in own])
@@ -34,7 +36,9 @@ async def skip_waiting(engine: Engine, topic: Topic, number: int, queue: str) ->
         removed += sum(
             each.records if each else last - first + 1 for (first, last), each in zip(own, counted, strict=True)
         )
-    for some in portions([*offsets_in(each[:2] for each in held)], AT_ONCE):
+    offsets = offsets_in(each[:2] for each in held)
+    while some := [*islice(offsets, AT_ONCE)]:
+        check_loads()
         outcomes = await asyncio.gather(*(share.change("cancel", offset, log.leader_epoch) for offset in some))
         done = [offset for offset, outcome in zip(some, outcomes, strict=True) if outcome == "done"]
         await end_results(engine, queue, await ids_in(engine, topic, number, done), "cancelled")

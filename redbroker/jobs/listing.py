@@ -23,6 +23,7 @@ from pydantic_core import from_json, to_json
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
 from redbroker.base.types import ConsumerRecord, portions, record_name
+from redbroker.engine.loads import counting_loads
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.delayed import APPENDED, Place
 from redbroker.engine.shares.reader import is_hidden
@@ -71,14 +72,15 @@ async def list_jobs(engine: Engine, queue: str, state: str, *, after: str = "", 
         raise UsageError(f"a page has 1 to {LIMIT_MAX:,} jobs, not {limit:,}")
     listing, jobs, searches = Listing(engine, queue, state, limit), list[Found](), 0
     cursor: str | None = after
-    async with contextlib.aclosing(listing.after(after)) as found:
-        async for each in found:
-            if len(jobs) == limit or searches == SEARCHES_MAX or (jobs and listing.nbytes > PAGE_BYTES):
-                break
-            cursor, searches = each.cursor, searches + (each.row is None)
-            jobs += [each] if each.row else []
-        else:
-            cursor = None
+    with counting_loads() as loads:
+        async with contextlib.aclosing(listing.after(after)) as found:
+            async for each in found:
+                if len(jobs) == limit or searches == SEARCHES_MAX or (cursor != after and loads.nbytes > PAGE_BYTES):
+                    break
+                cursor, searches = each.cursor, searches + (each.row is None)
+                jobs += [each] if each.row else []
+            else:
+                cursor = None
     return {"jobs": await with_activity(engine, queue, jobs), "next": cursor}
 
 
@@ -87,7 +89,7 @@ class Listing:
 
     def __init__(self, engine: Engine, queue: str, state: str, limit: int) -> None:
         self._engine, self._queue, self._state, self._limit = engine, queue, state, limit
-        self._levels, self.nbytes = level_names(queue), 0
+        self._levels = level_names(queue)
         topics = QueueChanges(engine, queue).topics
         self._partitions = [(topic, number) for topic in topics for number in range(topic.partitions)]
         self._read: tuple[SharePartition, range, dict[int, ConsumerRecord]] | None = None
@@ -158,7 +160,6 @@ class Listing:
             if not (batches := (found := raised(result)).batches):
                 return None
             records = dict[int, ConsumerRecord]()
-            self.nbytes += found.nbytes
             for stored, jobs in jobs_in(self._engine, read, batches):
                 end = stored.next_offset
                 if is_hidden(stored, found.aborted):
@@ -186,7 +187,6 @@ class Listing:
             first = sorted(each for each in first if each[0] <= end_ms)[: self._limit + 1]
         for due_ms, id, at in first:  # one by one, because jobs can be large
             batch, row = await delayed.waiting_batch(place := Place(*self._partitions[at], id)), None
-            self.nbytes += len(batch or b"")
             for _, time_ms, key, value, headers in iter_records(batch) if batch else ():
                 record = ConsumerRecord(place.topic.name, place.number, -1, time_ms, key, value, headers)
                 row = self._row(record, 0, due_ms, id) | ({"sent_ms": None} if due_ms > now_ms else {})

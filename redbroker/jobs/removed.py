@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import portions
+from redbroker.engine.loads import check_loads
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.engine.shares.shares import AT_ONCE
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+STAYING = "%s:%d: the states of removed jobs stay until they expire: %s"
 READ_BYTES = 1 << 18
 DELETED_MAX = 2_000
 """Of so many jobs in a topic, the results end when it is deleted: that must be fast, however many there are."""
@@ -33,12 +35,17 @@ async def ids_in(engine: Engine, topic: Topic, number: int, offsets: Sequence[in
     """The ids of the jobs with `result=` at these sorted offsets, as far as they can be read."""
     found, wanted, at = list[str](), set(offsets), 0
     while at < len(offsets):
+        try:
+            check_loads()
+        except KafkaError as error:
+            log.warning(STAYING, topic.name, number, error)
+            break
         [result] = await engine.log.read([read := Read(topic, number, offsets[at], READ_BYTES)], max_bytes=READ_BYTES)
         if isinstance(result, KafkaError) or not result.batches:
             break
         for stored, jobs in jobs_in(engine, read, result.batches):
             if isinstance(jobs, KafkaError):
-                log.warning("%s:%d: the states of removed jobs stay until they expire: %s", topic.name, number, jobs)
+                log.warning(STAYING, topic.name, number, jobs)
             else:
                 found += [id_of(job) for job in jobs if job.headers and job.offset in wanted and wants_result(job)]
             if (at := bisect_left(offsets, stored.next_offset, at)) == len(offsets):

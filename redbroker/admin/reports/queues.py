@@ -121,13 +121,14 @@ async def _next_delayed(engine: Engine, topics: Collection[Topic]) -> list[dict[
     known = [(at, some) for at, some in enumerate(times) if not isinstance(some, KafkaError)]
     first = sorted((job, at, skip) for at, some in known for skip, job in enumerate(some))[:DELAYED_SHOWN]
     rows, most = list[dict[str, Any]](), SHOWN_BYTES if engine.workers.node_id >= 0 else None
-    for _, at, skip in first:
+    for (_, id), at, skip in first:
         with contextlib.suppress(KafkaError):
             rows += [
                 {"due_ms": each.due_ms, "id": each.id, "unique": each.unique or None}
                 | {"key": text_or_base64(key and key[:most]), "value": text_or_base64(value and value[:most])}
                 | ({"is_cut": True} if most and max(len(key or b""), len(value or b"")) > most else {})
                 for each in await engine.delayed.next(*partitions[at], 1, skip)
+                if each.id == id  # otherwise the queue has just changed
                 for _, _, key, value, _ in iter_records(each.batch)
             ]
     return rows

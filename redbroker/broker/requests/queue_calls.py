@@ -14,9 +14,9 @@ import orjson
 from pydantic import Field, TypeAdapter, ValidationError
 
 from redbroker.base.errors import ErrorCode, KafkaError, raised
-from redbroker.broker.requests.queue_quotas import check_quota
+from redbroker.broker.requests.queue_quotas import paying
 from redbroker.engine.keys import ResultKeys
-from redbroker.engine.loads import count_load, counting_loads
+from redbroker.engine.loads import check_loads, count_load
 from redbroker.engine.metadata.topic import NAME_LENGTH_MAX, Topic
 from redbroker.engine.shares.results import digest, second_id
 from redbroker.jobs.call_format import format_of
@@ -112,8 +112,9 @@ class OwnResults:
         if job.queue != self._queue if job else other:  # the second key stays when the first one expires
             key, job = second, other
         rejection = ctx.engine.pressure.rejection(ResultKeys(ctx.settings.key_prefix, key).result)
-        if job and job.value is not None:
-            count_load(await results.value_bytes(key))  # the scripts load it
+        if job and job.value is not None and name in ("begin", "store", "cancel"):
+            count_load(await results.value_bytes(key))  # their scripts load it
+            check_loads()
         if not (await ctx.engine.topics.find(self._queue) or QueueChanges(ctx.engine, self._queue).topics):
             rejection = no_topic()
         if rejection:
@@ -135,18 +136,15 @@ class OwnResults:
 
 async def run(call: Any, ctx: RequestContext) -> bytes:
     """The result of a call of a CallQueues request."""
-    name, queue, quotas = call.call, call.queue, ctx.broker.quotas
+    name, queue = call.call, call.queue
     if (rights := RIGHTS.get(name)) is None:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the SDK. fix: update it")
     topics = [] if name == "read" and not queue else require(ctx, rights, queue)  # `OwnResults` finds the queue
     if name in FREE:
         return await result_of(call, topics, ctx)
-    check_quota(quota := PRODUCER_BYTES if name in STORING else CONSUMER_BYTES, ctx)
-    with counting_loads() as loads:
-        try:
-            return await result_of(call, topics, ctx)
-        finally:
-            quotas.use(quota, len(queue) + len(call.arguments) + len(call.data or b"") + loads.nbytes, ctx)
+    with paying(PRODUCER_BYTES if name in STORING else CONSUMER_BYTES, ctx):
+        count_load(len(queue) + len(call.arguments) + len(call.data or b""))
+        return await result_of(call, topics, ctx)
 
 
 async def result_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> bytes:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import math
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from time import monotonic
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.quotas import overdrawn
 from redbroker.engine.loads import counting_loads
 from redbroker.security.quota_rates import PAUSE_S_MAX
@@ -14,22 +17,39 @@ from redbroker.security.quota_rates import PAUSE_S_MAX
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
 
-AT_ONCE = 2
+AT_ONCE, TURN_S = 2, 30.0
 
 
-def check_quota(quota: str, ctx: RequestContext) -> None:
-    """Raise if the longest pause of the client cannot make up for what it has used."""
-    if ctx.broker.quotas.exceeded(quota, ctx) and ctx.throttle_ms >= PAUSE_S_MAX * 1000:
-        raise overdrawn(quota)
+@contextmanager
+def paying(quota: str, ctx: RequestContext, end_s: float = math.inf) -> Iterator[None]:
+    """Count what the block loads for a quota. It stops at `end_s`, or if the longest pause cannot make up for it."""
+    quotas = ctx.broker.quotas
+
+    def pay() -> None:
+        if loads.nbytes:
+            quotas.use(quota, loads.nbytes, ctx)
+            loads.nbytes = 0
+
+    def check() -> None:
+        pay()
+        if quotas.exceeded(quota, ctx) and ctx.throttle_ms >= PAUSE_S_MAX * 1000:
+            raise overdrawn(quota)
+        if monotonic() > end_s:
+            message = f"The worker has stopped this after {TURN_S:.0f} seconds. fix: repeat it, or use --storage"
+            raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, message)
+
+    with counting_loads(check) as loads:
+        check()
+        try:
+            yield
+        finally:
+            pay()
 
 
 @asynccontextmanager
 async def turn(kind: str, quota: str, ctx: RequestContext) -> AsyncIterator[None]:
     """For a request that can load many jobs. Few of each kind run at once for a user, with any number of clients."""
-    async with ctx.broker.turns.setdefault((ctx.session.principal, kind), asyncio.Semaphore(AT_ONCE)):
-        check_quota(quota, ctx)
-        with counting_loads() as loads:
-            try:
-                yield
-            finally:
-                ctx.broker.quotas.use(quota, loads.nbytes, ctx)
+    end_s = monotonic() + TURN_S
+    async with ctx.broker.turns.setdefault((ctx.session.holder, kind), asyncio.Semaphore(AT_ONCE)):
+        with paying(quota, ctx, end_s):
+            yield

@@ -13,6 +13,7 @@
 -- USES     share_ranges allow_when_full expire
 
 if queue ~= '' and (redis.call('HGET', result, 'queue') or queue) ~= queue then return -1 end -- of another queue
+if value == '' and redis.call('EXISTS', result) == 0 then return 1 end
 local stored = string.sub(value, 1, 1) == '!' and redis.call('HGET', result, 'value')
 if stored and string.sub(stored, 1, 1) == '=' then value = '' end
 if #value <= 4096 then allow_when_full(result) end

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import PartitionKeys, ShareKeys
-from redbroker.engine.loads import loaded
+from redbroker.engine.loads import check_loads, loaded
 from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
@@ -239,6 +239,8 @@ class Delayed:
                 if value:
                     found[name.decode()] = Schedule.unpack(value)._replace(batch=b"")
             del names[: len(values)]
+            if names:
+                check_loads()
         return found
 
     async def count_schedules(self, topic: Topic) -> int:

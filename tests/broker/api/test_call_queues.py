@@ -318,3 +318,21 @@ async def test_many_reports_at_once_do_not_evade_the_quota(shop: Team) -> None:
     await shop.limit("consumer_byte_rate", 1_000)
     sent = [shop.worker.send(report.API, 0, report="queue", name="shop.jobs") for _ in range(10)]
     assert 1 <= [each.error_code for each in await asyncio.gather(*sent)].count(0) <= 2
+
+
+async def test_small_batches_that_take_long_to_decode_end_a_page_and_stop_emptying(shop: Team) -> None:
+    batch = build_batch([Record(at, 0, None, b"", [("", b"")] * 100) for at in range(2_000)], "gzip")
+    for _ in range(3):
+        await shop.engine.log.append([Append.of(shop.topic, 0, batch)], acks=1, timeout_ms=1_000)
+    assert len((await list_jobs(shop.engine, "shop.jobs", "waiting"))["jobs"]) == 1
+    await shop.limit("consumer_byte_rate", 100_000)
+    stopped = await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="empty", job="")
+    assert "consumer_byte_rate" in stopped.error_message
+    assert (await shop.engine.shares.of(shop.topic, 0, "shop.jobs").describe())[1:3] == (2_000, 0)
+
+
+async def test_a_change_does_not_begin_after_its_time(shop: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("redbroker.broker.requests.queue_quotas.TURN_S", -1)
+    await shop.call("add")
+    late = await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="empty", job="")
+    assert (late.error_code, await shop.engine.delayed.count(shop.topic, 0)) == (ErrorCode.REQUEST_TIMED_OUT, 1)

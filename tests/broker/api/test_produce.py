@@ -362,6 +362,16 @@ async def test_threads_decompress_records(
     assert main == [not apart]
 
 
+async def test_a_thread_reads_the_records_of_a_large_request(
+    worker: DirectWorker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    threads = []
+    monkeypatch.setattr(produce, "has_null_keys", lambda _: threads.append(threading.current_thread()))
+    await worker.topic(partitions=2, cleanup_policy="compact")
+    assert [each.error_code for each in await put(worker, *[a_batch(bytes(600_000))] * 2)] == [0, 0]
+    assert [each is threading.main_thread() for each in threads] == [True, False]
+
+
 async def test_requests_of_one_connection_keep_their_order_if_one_is_recompressed(worker: DirectWorker) -> None:
     topic = await worker.topic(compression_type="gzip", compression_gzip_level="9")
     sizes = (900_000, 10, 400_000, 20, 30)
