@@ -51,7 +51,7 @@ OTHERS = {
     "streams_takeover": "streams: next result after `kill -9` and reassignment",
     "jobs": "queue: jobs of one process",
     "jobs_p99": "queue: from send to start, p99",
-    "job_functions": "app: jobs of a function, compared with a worker",
+    "job_functions": "app: jobs of a function, compared with `@queue.worker`",
     "job_functions_send": "app: sending them, compared with a dataclass",
     "jobs_own_process": "app: jobs in two child processes",
     "handler_batch_gain": "app: a batch handler, compared with a single one",
