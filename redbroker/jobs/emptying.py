@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import raised
 from redbroker.engine.loads import check_loads
 from redbroker.engine.shares.delayed import new_id
-from redbroker.engine.shares.shares import AT_ONCE, HELD_MAX, Acknowledgement, ShareLimits
+from redbroker.engine.shares.shares import AT_ONCE, Acknowledgement, ShareLimits
 from redbroker.jobs.removed import end_results, ids_in, offsets_in
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ async def skip_waiting(engine: Engine, topic: Topic, number: int, queue: str) ->
     """Finish the new jobs of a partition as a member would, and cancel those in a pause. Returns their number."""
     share, member, removed = engine.shares.of(topic, number, queue), new_id(), 0
     [log] = map(raised, await engine.log.bounds([(topic, number)]))
-    at, held = max(log.log_start_offset, (await share.describe()).next_offset), await share.held(0, HELD_MAX)
+    at, held = max(log.log_start_offset, (await share.describe()).next_offset), await share.all_held()
     while at < log.high_watermark:
         check_loads()
         at = min(at + STEP, log.high_watermark)
@@ -36,7 +36,7 @@ async def skip_waiting(engine: Engine, topic: Topic, number: int, queue: str) ->
         removed += sum(
             each.records if each else last - first + 1 for (first, last), each in zip(own, counted, strict=True)
         )
-    offsets = offsets_in(each[:2] for each in held)
+    offsets = offsets_in(held)
     while some := [*islice(offsets, AT_ONCE)]:
         check_loads()
         outcomes = await asyncio.gather(*(share.change("cancel", offset, log.leader_epoch) for offset in some))

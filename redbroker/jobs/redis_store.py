@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import raised
+from redbroker.engine.loads import count_load
 from redbroker.engine.log.log import Read, values
 from redbroker.engine.shares.delayed import Place, Schedule, new_id
 from redbroker.engine.shares.reader import ShareReader, ShareRules
@@ -21,7 +22,8 @@ from redbroker.jobs.origin import Origin, no_result
 from redbroker.jobs.records import function_of, level_names, wants_result
 from redbroker.jobs.repeated import repeated
 from redbroker.jobs.timetable import next_ms, times_of
-from redbroker.wire.records import iter_records, read_header
+from redbroker.wire.record_set import count_headers
+from redbroker.wire.records import HEADER_BYTES, ITEM_BYTES, iter_records, read_header
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -108,6 +110,7 @@ class RedisStore:
             batch = result.batches[0].batch if result.batches else None
         if batch is None or (header := read_header(batch)).count > 1 or header.codec:
             return True  # it has just ended or moved, or is no such job
+        count_load(ITEM_BYTES * count_headers(batch[HEADER_BYTES:]))
         return any(map(wants_result, iter_records(batch)))
 
     async def cancel(self, topic: Topic | None, number: int, id: str, offset: int, unique: str, keep_ms: int) -> bool:

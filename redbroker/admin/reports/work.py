@@ -13,7 +13,6 @@ from redbroker.base.retry_topics import STEM_TOPIC_LENGTH, may_be_stem, retry_st
 from redbroker.base.types import TopicPartition
 from redbroker.engine.log.offset_ranges import load_resent
 from redbroker.engine.metadata.configs import DLQ, queue_of
-from redbroker.engine.shares.shares import HELD_MAX
 from redbroker.machines.share_group import ShareGroup
 from redbroker.security.rights import Right
 
@@ -61,9 +60,10 @@ async def hidden_retries(engine: Engine, asked: Question) -> dict[str, int]:
 
 async def queue_with(engine: Engine, topic: str) -> str | None:
     """The queue whose jobs are in a topic, also if its group was deleted."""
-    for name in dict.fromkeys((topic, queue_of(topic))):
-        if engine.topics.configs.is_queue(name):
-            return name
+    names = dict.fromkeys((topic, queue_of(topic)))
+    if configured := next(filter(engine.topics.configs.is_queue, names), None):
+        return configured
+    for name in names:
         group = await engine.groups.get(name)
         if isinstance(group, ShareGroup) and (topic == name or topic in group.read_topics):
             return name
@@ -108,11 +108,11 @@ async def _count(
     read, new = await records_in_ranges(engine, topic, ranges)
     if kind != "jobs":
         return {"open": new, "done": read}
-    held = sum(max(0, min(last + 1, end) - max(first, start)) for first, last, *_ in await share.held(0, HELD_MAX))
-    cancelled = await share.cancelled(start, end - 1)
-    passed = sum(offset < next_offset for offset in cancelled)
+    held = sum(max(0, min(last + 1, end) - max(first, start)) for first, last in await share.all_held())
+    cancelled = await share.count_cancelled(start, end - 1)
+    passed = cancelled and await share.count_cancelled(start, min(end, next_offset) - 1)
     return {
-        "open": max(0, held + new - len(cancelled) + passed), "done": max(0, read - held - passed),
-        "cancelled": len(cancelled), "delayed": state.later + state.late,
+        "open": max(0, held + new - cancelled + passed), "done": max(0, read - held - passed),
+        "cancelled": cancelled, "delayed": state.later + state.late,
         "schedules": 0 if number else await engine.delayed.count_schedules(topic),
     }  # fmt: skip

@@ -15,6 +15,7 @@ from redbroker.admin.queues import RIGHTS, rights_for
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
+from redbroker.broker.requests.queue_calls import require
 from redbroker.broker.requests.queue_quotas import turn
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES
 from redbroker.security.rights import Right
@@ -48,4 +49,5 @@ async def change_queue(request: Any, ctx: RequestContext) -> Any:
     for right, name in rights_for(request.change, request.queue, ctx.engine.topics.all()):
         ctx.require(right, name)
     async with turn(request.change, QUOTAS[request.change], ctx) if request.change in QUOTAS else nullcontext():
+        require(ctx, RIGHTS[request.change], request.queue)  # also after the wait
         return API.Response(outcome=await ctx.cluster.change_queue(request.queue, request.change, request.job))

@@ -69,6 +69,7 @@ RIGHTS = {
     "memory": None,
 }
 """The right on `name` for a report, or for all that begin with a word. None: the report has no name."""
+ON_JOBS = frozenset({"queue", "queue.jobs", "queues", "topic.work"})
 
 
 @API
@@ -80,7 +81,7 @@ async def report(request: Any, ctx: RequestContext) -> Any:
     if right := RIGHTS.get(request.report) or RIGHTS[request.report.partition(".")[0]]:
         ctx.require(right, request.name)
     await refresh_topics(ctx)
-    if has_jobs := request.report.partition(".")[0] == "queue":
+    if request.report.partition(".")[0] == "queue":
         for name in topic_names(ctx.engine.topics.all(), request.name):
             ctx.require(Right.READ_TOPIC if request.report == "queue.jobs" else Right.DESCRIBE_TOPIC, name)
     asked = Question(
@@ -95,7 +96,7 @@ async def report(request: Any, ctx: RequestContext) -> Any:
         options={each.name: each.value for each in request.options},
     )
     try:
-        async with turn("report", CONSUMER_BYTES, ctx) if has_jobs else nullcontext():
+        async with turn("report", CONSUMER_BYTES, ctx) if request.report in ON_JOBS else nullcontext():
             return API.Response(json=orjson.dumps(await REPORTS[request.report](ctx.engine, asked)))
     except UsageError as error:
         raise KafkaError(ErrorCode.INVALID_REQUEST, str(error)) from None

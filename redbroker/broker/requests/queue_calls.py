@@ -7,29 +7,27 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise
 from time import time
-from typing import TYPE_CHECKING, Annotated, Any, cast
+from typing import TYPE_CHECKING, Any, cast
 from uuid import UUID
 
 import orjson
-from pydantic import Field, TypeAdapter, ValidationError
+from pydantic import ValidationError
 
 from redbroker.base.errors import ErrorCode, KafkaError, raised
-from redbroker.broker.requests.queue_quotas import paying
+from redbroker.broker.requests.queue_arguments import check_items, check_report, check_schedule, checked_batch
+from redbroker.broker.requests.queue_quotas import turn
 from redbroker.engine.keys import ResultKeys
-from redbroker.engine.loads import check_loads, count_load
+from redbroker.engine.loads import count_load
+from redbroker.engine.metadata.configs import queue_of
 from redbroker.engine.metadata.topic import NAME_LENGTH_MAX, Topic
 from redbroker.engine.shares.results import digest, second_id
-from redbroker.jobs.call_format import format_of
+from redbroker.jobs.call_format import CALLS_MAX, format_of
 from redbroker.jobs.changes import QueueChanges
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import level_names, state_id
 from redbroker.jobs.redis_store import RedisStore
-from redbroker.jobs.store import Ms, Text
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES
 from redbroker.security.rights import Right
-from redbroker.wire.record_set import count_headers
-from redbroker.wire.records import HEADER_BYTES, build_batch, iter_records
-from redbroker.wire.validation import check_produced
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
@@ -46,12 +44,7 @@ RIGHTS: dict[str, Sequence[Right]] = {
 }
 STORING = frozenset({"add", "register", "schedule", "send_due", "begin_unique", "begin", "note", "end", "report"})
 FREE = frozenset({"create", "acknowledge", "copied"})
-PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, HEADERS_MAX = 65_536, (1 << 20) + 1, 1_000
-SCHEDULES_MAX = 10_000
-REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288}
-Seconds = Annotated[float, Field(ge=-1e12, le=1e12)]
-PERIODS = TypeAdapter[Any](Annotated[list[tuple[Text, Ms, Ms, Ms, Ms, Seconds, Seconds]], Field(fail_fast=True)])
-RUNNING = TypeAdapter(tuple[Text, dict[Text, Ms]])
+PROGRESS_BYTES_MAX, RESULT_BYTES_MAX = 65_536, (1 << 20) + 1
 
 
 def require(ctx: RequestContext, rights: Sequence[Right], queue: str) -> list[Topic]:
@@ -60,8 +53,11 @@ def require(ctx: RequestContext, rights: Sequence[Right], queue: str) -> list[To
         message = f"The name of a queue has at most {NAME_LENGTH_MAX} characters."
         raise KafkaError(ErrorCode.INVALID_TOPIC_EXCEPTION, message)
     topics = QueueChanges(ctx.engine, queue).topics
+    owner, is_queue = queue_of(queue), ctx.engine.topics.configs.is_queue
     for right in rights:
         ctx.require(right, queue)
+        if right is Right.READ_GROUP and owner != queue and is_queue(owner) and not is_queue(queue):
+            ctx.require(right, owner)  # the name is that of a priority
         for each in topics if right.error_code is ErrorCode.TOPIC_AUTHORIZATION_FAILED else ():
             if each.name != queue:
                 ctx.require(right, each.name)
@@ -114,7 +110,6 @@ class OwnResults:
         rejection = ctx.engine.pressure.rejection(ResultKeys(ctx.settings.key_prefix, key).result)
         if job and job.value is not None and name in ("begin", "store", "cancel"):
             count_load(await results.value_bytes(key))  # their scripts load it
-            check_loads()
         if not (await ctx.engine.topics.find(self._queue) or QueueChanges(ctx.engine, self._queue).topics):
             rejection = no_topic()
         if rejection:
@@ -142,7 +137,7 @@ async def run(call: Any, ctx: RequestContext) -> bytes:
     topics = [] if name == "read" and not queue else require(ctx, rights, queue)  # `OwnResults` finds the queue
     if name in FREE:
         return await result_of(call, topics, ctx)
-    with paying(PRODUCER_BYTES if name in STORING else CONSUMER_BYTES, ctx):
+    async with turn("call", PRODUCER_BYTES if name in STORING else CONSUMER_BYTES, ctx, CALLS_MAX):
         count_load(len(queue) + len(call.arguments) + len(call.data or b""))
         return await result_of(call, topics, ctx)
 
@@ -170,7 +165,8 @@ async def result_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> 
 async def arguments_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> dict[str, Any]:
     """The checked arguments. Raises ValueError or KafkaError."""
     name, data, (types, model, _) = call.call, bytes(call.data or b""), format_of(call.call)
-    given = vars(model.model_validate_json(bytes(call.arguments)))
+    check_items(name, arguments := bytes(call.arguments))
+    given = vars(model.model_validate_json(arguments))
     if "id" in given:
         given["id"] = state_id(given["id"])
     if "topic" in types:
@@ -200,39 +196,3 @@ async def arguments_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) 
         for text in filter(None, given["texts"].values()):
             check_report(given["part"], text)
     return given | {"data": data} if "data" in types else given
-
-
-async def check_schedule(topic: Topic, name: str, text: str, ctx: RequestContext) -> None:
-    """Raise unless the topic can store it."""
-    if "\n" in text:
-        raise ValueError("The times of a schedule are one line.")
-    delayed = ctx.engine.delayed
-    if await delayed.count_schedules(topic) >= SCHEDULES_MAX and not await delayed.find_schedule(topic, name):
-        raise KafkaError(
-            ErrorCode.POLICY_VIOLATION,
-            f"The topic has {SCHEDULES_MAX:,} schedules. fix: cancel some, or let one job send the others",
-        )
-
-
-def checked_batch(topic: Topic, batch: bytes, time_ms: int) -> bytes:
-    """The batch of a job, built again with the time at which it is due."""
-    header = check_produced(batch, topic.max_message_bytes, topic.name)
-    if header.count != 1 or header.attributes or header.producer_id >= 0:
-        raise KafkaError(ErrorCode.INVALID_RECORD, "A job is one record, without compression and producer id.")
-    if count_headers(batch[HEADER_BYTES:]) > HEADERS_MAX:  # before they are decoded, which takes long
-        raise KafkaError(ErrorCode.INVALID_RECORD, f"A job has at most {HEADERS_MAX:,} headers.")
-    [record] = iter_records(batch)
-    if topic.compacted and record.key is None:
-        raise KafkaError(ErrorCode.INVALID_RECORD, "In a compacted topic, a job must have a key.")
-    return build_batch([record._replace(offset=0, timestamp=time_ms)])
-
-
-def check_report(part: str, text: bytes) -> None:
-    """Raise ValueError unless the commands of operators can read it: see `jobs/activity.py`."""
-    if len(text) > REPORT_BYTES_MAX[part]:
-        raise ValueError(f"A report on {part} can have at most {REPORT_BYTES_MAX[part]:,} bytes.")
-    if part == "functions" and not all(each[3] + each[4] for each in PERIODS.validate_json(text, strict=True)):
-        raise ValueError("A period has no attempts.")
-    if part == "running":
-        found = orjson.loads(text)
-        RUNNING.validate_python(isinstance(found, dict) and (found.get("process"), found.get("jobs")), strict=True)

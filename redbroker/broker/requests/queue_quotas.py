@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from time import monotonic
@@ -21,7 +20,7 @@ AT_ONCE, TURN_S = 2, 30.0
 
 
 @contextmanager
-def paying(quota: str, ctx: RequestContext, end_s: float = math.inf) -> Iterator[None]:
+def _paying(quota: str, ctx: RequestContext, end_s: float) -> Iterator[None]:
     """Count what the block loads for a quota. It stops at `end_s`, or if the longest pause cannot make up for it."""
     quotas = ctx.broker.quotas
 
@@ -47,9 +46,9 @@ def paying(quota: str, ctx: RequestContext, end_s: float = math.inf) -> Iterator
 
 
 @asynccontextmanager
-async def turn(kind: str, quota: str, ctx: RequestContext) -> AsyncIterator[None]:
+async def turn(kind: str, quota: str, ctx: RequestContext, at_once: int = AT_ONCE) -> AsyncIterator[None]:
     """For a request that can load many jobs. Few of each kind run at once for a user, with any number of clients."""
     end_s = monotonic() + TURN_S
-    async with ctx.broker.turns.setdefault((ctx.session.holder, kind), asyncio.Semaphore(AT_ONCE)):
-        with paying(quota, ctx, end_s):
+    async with ctx.broker.turns.setdefault((ctx.session.holder, kind), asyncio.Semaphore(at_once)):
+        with _paying(quota, ctx, end_s):
             yield

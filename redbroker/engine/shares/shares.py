@@ -19,6 +19,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import portions
 from redbroker.engine.keys import ShareKeys
+from redbroker.engine.loads import check_loads, loaded
 from redbroker.engine.log.partitions import run_declaring
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
@@ -39,7 +40,7 @@ EXHAUSTED, REJECTED = b"!1", b"!2"
 NEW_GROUP = -1
 AT_ONCE = 100
 """Partitions that are changed at the same time."""
-HELD_MAX = 200_000
+HELD_MAX, HELD_AT_ONCE = 200_000, 2_000
 """More ranges than a partition can have in flight."""
 TOGETHER_MAX = 500
 """Acknowledgements in one script, so that it does not block Redis for long."""
@@ -290,14 +291,30 @@ class SharePartition:
         )
         return [
             HeldRange(int(first), int(last), int(attempts), int(due_ms), member_of(owner))
-            for first, last, attempts, due_ms, owner in (each.split(b" ", 4) for each in (*around, *later))
+            for first, last, attempts, due_ms, owner in (each.split(b" ", 4) for each in (*around, *loaded(later)))
             if int(last) >= offset
         ]
+
+    async def all_held(self) -> list[tuple[int, int]]:
+        """The first and last offsets of the ranges in flight."""
+        found, offset = list[tuple[int, int]](), 0
+        while len(found) < HELD_MAX:
+            check_loads()
+            some = await self.held(offset, HELD_AT_ONCE)
+            found += [(max(offset, each.first_offset), each.last_offset) for each in some]
+            if len(some) < HELD_AT_ONCE:
+                break
+            offset = some[-1].last_offset + 1
+        return found
 
     async def cancelled(self, first: int, last: int) -> set[int]:
         """The offsets from `first` to `last` that are cancelled. Ask only if `describe` counts some."""
         key = self.keys.cancelled
-        return set(map(int, await self._shares.storage.call(key, "ZRANGEBYSCORE", key, first, last)))
+        return set(map(int, loaded(await self._shares.storage.call(key, "ZRANGEBYSCORE", key, first, last))))
+
+    async def count_cancelled(self, first: int, last: int) -> int:
+        """The number of these offsets."""
+        return int(await self._shares.storage.call(self.keys.cancelled, "ZCOUNT", self.keys.cancelled, first, last))
 
     async def change(self, action: Literal["cancel", "run"], offset: int, leader_epoch: int) -> Outcome:
         """Cancel a record that no member has locked, or end its pause: see change_record.lua."""

@@ -262,7 +262,7 @@ async def test_a_sender_cannot_change_what_is_known_of_a_job(shop: Team) -> None
 
 
 async def test_at_the_limit_schedules_can_only_be_replaced(shop: Team, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("redbroker.broker.requests.queue_calls.SCHEDULES_MAX", 2)
+    monkeypatch.setattr("redbroker.broker.requests.queue_arguments.SCHEDULES_MAX", 2)
     assert [await shop.call("schedule", name=name) for name in "abca"] == [True, True, ErrorCode.POLICY_VIOLATION, True]
 
 
@@ -336,3 +336,30 @@ async def test_a_change_does_not_begin_after_its_time(shop: Team, monkeypatch: p
     await shop.call("add")
     late = await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="empty", job="")
     assert (late.error_code, await shop.engine.delayed.count(shop.topic, 0)) == (ErrorCode.REQUEST_TIMED_OUT, 1)
+
+
+async def test_values_are_counted_before_they_are_parsed(shop: Team) -> None:
+    text = '\\"[{,\\' * 100
+    for call, largest in (
+        ("send_due", {"sent": [text] * 500}), ("report", {"texts": {f"{at}{text}": b"oh" for at in range(1_000)}}),
+        ("acknowledge", {"endings": [["accept", at, at, 0] for at in range(500)]}), ("register", {"unique": text}),
+    ):  # fmt: skip
+        assert not isinstance(await shop.call(call, **largest), ErrorCode), call
+    calls = [Call("", "read", arguments=orjson.dumps({text: [each] * 100})) for each in ([], "", 0)]
+    results = (await shop.worker.send(call_queues.API, 0, calls=calls)).results
+    assert ["at most 50 values" in each.error_message for each in results] == [True] * 3
+
+
+async def test_a_job_whose_result_exceeds_the_quota_can_begin_again(shop: Team) -> None:
+    await shop.call("end", data=bytes(1 << 20))
+    await shop.limit("producer_byte_rate", 1_000)
+    assert await shop.call("begin") is True
+
+
+async def test_a_priority_needs_the_right_on_the_group_of_its_queue(worker: DirectWorker) -> None:
+    team = await Team.of(worker, "mails")
+    high = Team(worker, "mails", await worker.topic("mails.high"))
+    await worker.engine.topics.configs.change_group("mails", {"queue.keep.ms": "1000"})
+    assert await high.call("cancel_unique") is ErrorCode.GROUP_AUTHORIZATION_FAILED
+    response = await team.worker.send(change_queue.API, 0, queue="mails.high", change="cancel", job="daily")
+    assert response.error_code == ErrorCode.GROUP_AUTHORIZATION_FAILED
