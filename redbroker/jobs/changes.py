@@ -121,7 +121,8 @@ class QueueChanges:
         The mark in its result has no expiry until no process can get the job any more.
         """
         results, cancelled = self._results, no_result(id, self._queue, "cancelled")
-        if not await results.cancel(id, cancelled, topic=self._queue if place is None else place.topic.name):
+        level = self._queue if place is None else place.topic.name
+        if not await results.cancel(id, cancelled, topic=level, queue=self._queue):
             return False
         if place is None:
             return True
@@ -188,7 +189,7 @@ class QueueChanges:
         batch = with_time(job.batch, min(record.timestamp_ms, await engine.delayed.now_ms(job.topic)))
         await engine.delayed.advance(job.topic, record.partition, DelayedRecord(0, id, job.key, batch))
         if (stored := await self._results.read(id, brief=True)) is not None and stored.sent and self.is_own(stored):
-            await self._results.note(id, sent=dataclasses.replace(Origin.of(stored), due_ms=0).pack())
+            await self._results.note(id, self._queue, sent=dataclasses.replace(Origin.of(stored), due_ms=0).pack())
         return "done"
 
     # --- find ----------------------------------------------------------------------------------------------------

@@ -29,7 +29,10 @@ async def skip_waiting(engine: Engine, topic: Topic, number: int, queue: str) ->
         check_loads()
         at = min(at + STEP, log.high_watermark)
         got = await share.acquire(member, LIMITS, end=at, most=STEP, begin=0, new_first=True)
-        if own := sorted(each[:2] for each in got.ranges if not each.dead):
+        locked = sorted(each[:2] for each in got.ranges if not each.dead)
+        if later := [Acknowledgement("return", *each) for each in locked if each[0] >= log.high_watermark]:
+            await share.acknowledge(member, LIMITS, later)  # retries of jobs that were sent meanwhile
+        if own := locked[: len(locked) - len(later)]:
             await end_results(engine, queue, await ids_in(engine, topic, number, [*offsets_in(own)]), "cancelled")
             await share.acknowledge(member, LIMITS, [Acknowledgement("accept", *each) for each in own])
         counted = await engine.status.count([(topic, number, first, last + 1) for first, last in own])  # no markers

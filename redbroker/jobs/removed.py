@@ -79,7 +79,7 @@ async def end_results(engine: Engine, queue: str, ids: Iterable[str], reason: st
         if job is not None and job.queue == queue and (job.value is None or job.cancel):
             value = no_result(id, queue, "cancelled" if job.cancel else reason) if job.value is None else b""
             keep_ms = max(TTL_MS, Origin.of(job).keep_ms)
-            await engine.results.store(id, value, keep_ms, cancelled=reason == "cancelled")
+            await engine.results.store(id, value, keep_ms, cancelled=reason == "cancelled", queue=queue)
 
     for some in portions([*filter(OWN_ID.fullmatch, dict.fromkeys(ids))], AT_ONCE):
         await asyncio.gather(*map(end, some))

@@ -111,6 +111,8 @@ async def jobs(engine: Engine, asked: Question) -> dict[str, Any] | None:
     if not (limit.isdecimal() and len(limit) < 10):
         raise UsageError(f"a page cannot have {limit[:20] or 'no number of'} jobs")
     is_queue = await exists(engine, asked.name)
+    if not all(asked.allows(Right.READ_TOPIC, each) for each in topic_names(engine.topics.all(), asked.name)):
+        raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, "You may not read all topics of the queue.")
     return await list_jobs(engine, asked.name, state, after=after, limit=int(limit)) if is_queue else None
 
 

@@ -254,7 +254,7 @@ class QueueRunner(Runner):
             partitions = self._levels[level]
             self._reads[level] += 1
             self._reader.new_first = unknown > 0 and self._reads[level] % 2 == 0
-            first = self._reads[level] % max(1, len(partitions))  # because partitions that come first have an advantage
+            first = self._reads[level] // (2 if unknown else 1) % max(1, len(partitions))  # it has an advantage
             partitions = partitions[first:] + partitions[:first]
             deliveries = await self._reader.read(partitions, max_records=most - found, max_bytes=READ_BYTES)
             for (topic, number), delivery in zip(partitions, deliveries, strict=True):

@@ -78,6 +78,12 @@ async def report(request: Any, ctx: RequestContext) -> Any:
         return API.Response(json=orjson.dumps(ctx.session.principal))
     if request.report not in REPORTS:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the command. fix: update it")
+    async with turn("report", CONSUMER_BYTES, ctx) if request.report in ON_JOBS else nullcontext():
+        return API.Response(json=await json_of(request, ctx))
+
+
+async def json_of(request: Any, ctx: RequestContext) -> bytes:
+    """The report, if the client has its rights now."""
     if right := RIGHTS.get(request.report) or RIGHTS[request.report.partition(".")[0]]:
         ctx.require(right, request.name)
     await refresh_topics(ctx)
@@ -96,7 +102,6 @@ async def report(request: Any, ctx: RequestContext) -> Any:
         options={each.name: each.value for each in request.options},
     )
     try:
-        async with turn("report", CONSUMER_BYTES, ctx) if request.report in ON_JOBS else nullcontext():
-            return API.Response(json=orjson.dumps(await REPORTS[request.report](ctx.engine, asked)))
+        return orjson.dumps(await REPORTS[request.report](ctx.engine, asked))
     except UsageError as error:
         raise KafkaError(ErrorCode.INVALID_REQUEST, str(error)) from None

@@ -134,12 +134,16 @@ async def run(call: Any, ctx: RequestContext) -> bytes:
     name, queue = call.call, call.queue
     if (rights := RIGHTS.get(name)) is None:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the SDK. fix: update it")
-    topics = [] if name == "read" and not queue else require(ctx, rights, queue)  # `OwnResults` finds the queue
+
+    def topics() -> list[Topic]:
+        return [] if name == "read" and not queue else require(ctx, rights, queue)  # `OwnResults` finds the queue
+
     if name in FREE:
-        return await result_of(call, topics, ctx)
-    async with turn("call", PRODUCER_BYTES if name in STORING else CONSUMER_BYTES, ctx, CALLS_MAX):
+        return await result_of(call, topics(), ctx)
+    kind = "member" if rights is MEMBER else "call"  # senders must not hold up the jobs that run
+    async with turn(kind, PRODUCER_BYTES if name in STORING else CONSUMER_BYTES, ctx, CALLS_MAX):
         count_load(len(queue) + len(call.arguments) + len(call.data or b""))
-        return await result_of(call, topics, ctx)
+        return await result_of(call, topics(), ctx)
 
 
 async def result_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> bytes:

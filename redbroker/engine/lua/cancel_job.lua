@@ -6,12 +6,13 @@
 -- `cancelled` is the same if the call is repeated. It then writes again, because WAIT covers only writes.
 --
 -- KEYS     result
--- ARGV     if_cancelled
+-- ARGV     queue if_cancelled
 -- RETURNS  cancelled
 -- USES     clock share_ranges allow_when_full
 
-local queue, value, cancel, until_ms = unpack(redis.call('HMGET', result, 'queue', 'value', 'cancel', 'until'))
-if value and not (cancel and string.sub(value, 1, 1) == '!') or not (value or queue) then return 0 end
+local owner, value, cancel, until_ms = unpack(redis.call('HMGET', result, 'queue', 'value', 'cancel', 'until'))
+if queue ~= '' and (owner or queue) ~= queue then return -1 end -- of another queue
+if value and not (cancel and string.sub(value, 1, 1) == '!') or not (value or owner) then return 0 end
 allow_when_full(result)
 redis.call('HSET', result, 'cancel', 1)
 if value then return 1 end

@@ -131,9 +131,9 @@ class Results:
         words = value, keep_ms, int(cancelled)
         await self._change(job_id, queue, topic, "store_result", lambda id: (*words, self._held(id, keep_ms)))
 
-    async def cancel(self, job_id: str, if_cancelled: bytes, *, topic: str = "") -> bool:
+    async def cancel(self, job_id: str, if_cancelled: bytes, *, topic: str = "", queue: str = "") -> bool:
         """Cancel a job, or notify the process that runs it. Returns False if it is unknown, or has a result."""
-        return bool(await self._write(job_id, topic, "cancel_job", if_cancelled))
+        return bool(await self._change(job_id, queue, topic, "cancel_job", lambda _: (if_cancelled,)))
 
     async def reopen(self, job_id: str, failed: StoredJob, sent: bytes, *, topic: str) -> None:
         """The dead letter of a job was sent again, after `failed` was read."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from typing import Any
+from unittest.mock import AsyncMock
 
 import orjson
 import pytest
@@ -332,8 +333,8 @@ async def test_small_batches_that_take_long_to_decode_end_a_page_and_stop_emptyi
 
 
 async def test_a_change_does_not_begin_after_its_time(shop: Team, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("redbroker.broker.requests.queue_quotas.TURN_S", -1)
     await shop.call("add")
+    monkeypatch.setattr("redbroker.broker.requests.queue_quotas.TURN_S", -1)
     late = await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="empty", job="")
     assert (late.error_code, await shop.engine.delayed.count(shop.topic, 0)) == (ErrorCode.REQUEST_TIMED_OUT, 1)
 
@@ -363,3 +364,17 @@ async def test_a_priority_needs_the_right_on_the_group_of_its_queue(worker: Dire
     assert await high.call("cancel_unique") is ErrorCode.GROUP_AUTHORIZATION_FAILED
     response = await team.worker.send(change_queue.API, 0, queue="mails.high", change="cancel", job="daily")
     assert response.error_code == ErrorCode.GROUP_AUTHORIZATION_FAILED
+
+
+@pytest.mark.parametrize("change", ["cancel", "run", "empty"])
+async def test_a_change_spares_a_state_that_another_team_has_stored_after_it_was_read(
+    worker: DirectWorker, shop: Team, change: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bank, batch = await Team.of(worker, "bank"), a_job(("job-id", ID.encode()), ("job-result", b""))
+    await worker.engine.log.append([Append.of(bank.topic, 0, batch)], acks=1, timeout_ms=1_000)
+    await bank.call("add", data=batch, delay_ms=60_000)
+    await shop.call("register", due_ms=5)
+    before = await (read := worker.engine.results.read)(ID)
+    monkeypatch.setattr(worker.engine.results, "read", AsyncMock(return_value=before._replace(queue="bank.jobs")))
+    assert not (await bank.worker.send(change_queue.API, 0, queue="bank.jobs", change=change, job=ID)).error_code
+    assert (await read(ID))[1:] == before[1:]
