@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.log.log import Read, StoredBatch
 
+HEADERS_MAX = 1_000
+"""Of a job that a worker stores beside the log."""
 BYTES_MAX = 2 << 20
 """Twice as much as the largest batch of Kafka's clients, with their defaults."""
 

@@ -180,6 +180,7 @@ class QueueChanges:
                 batch = with_time(schedule.batch, await engine.delayed.now_ms(topic))
                 if await engine.delayed.fire(topic, name, schedule, schedule.next_ms, batch):
                     return "done"
+                check_loads()
         return best_of([await self._run_now(job) async for job in self._find(name)])
 
     async def _run_now(self, job: FoundJob) -> Outcome:

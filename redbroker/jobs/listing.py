@@ -16,7 +16,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+from bisect import bisect_left
 from collections.abc import AsyncGenerator, AsyncIterator
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pydantic_core import from_json, to_json
@@ -47,6 +49,7 @@ PAGE_BYTES = 64 << 20
 SEARCHES_MAX = 50
 """A page ends early after so many calls that find no job."""
 DELAYED = re.compile(r"(\d{1,16})-([0-9a-f]*)", re.ASCII)
+OFFSET = attrgetter("offset")
 NEW = HeldRange(0, 0, 0, 0, None)
 
 Row = dict[str, Any]
@@ -92,7 +95,7 @@ class Listing:
         self._levels = level_names(queue)
         topics = QueueChanges(engine, queue).topics
         self._partitions = [(topic, number) for topic in topics for number in range(topic.partitions)]
-        self._read: tuple[SharePartition, range, dict[int, ConsumerRecord]] | None = None
+        self._read: tuple[SharePartition, range, list[ConsumerRecord]] | None = None
 
     async def after(self, cursor: str) -> AsyncGenerator[Found, None]:
         """The jobs after a cursor."""
@@ -138,7 +141,8 @@ class Listing:
         while offset < end and (read := await self._around(share, offset)) is not None:
             until = min(end, read[0].stop)
             cancelled = await share.cancelled(offset, until - 1) if has_cancelled else ()
-            records = [each for at, each in read[1].items() if offset <= at < until and at not in cancelled]
+            low, high = (bisect_left(read[1], each, key=OFFSET) for each in (offset, until))
+            records = [each for each in read[1][low:high] if each.offset not in cancelled]
             for record in records:
                 row = self._row(record, held.attempts, held.due_ms if self._state == "retrying" else 0)
                 after, key = (
@@ -150,7 +154,7 @@ class Listing:
                 yield Found(record_name(topic.name, number, until))
             offset = until
 
-    async def _around(self, share: SharePartition, offset: int) -> tuple[range, dict[int, ConsumerRecord]] | None:
+    async def _around(self, share: SharePartition, offset: int) -> tuple[range, list[ConsumerRecord]] | None:
         """Some offsets with this one, and their records. None if the log does not have it."""
         if self._read is None or self._read[0] is not share or offset not in self._read[1]:
             read = Read(*share.topic_partition, offset, READ_BYTES, committed=True)
@@ -170,7 +174,7 @@ class Listing:
                         records[at] = ConsumerRecord(read.topic.name, read.partition, at, -1, None, text)
                 else:
                     records |= {each.offset: each for each in jobs}
-            self._read = share, range(offset, end), records
+            self._read = share, range(offset, end), sorted(records.values(), key=OFFSET)
         return self._read[1:]
 
     async def _beside_log(self, after_ms: int, after_id: str) -> AsyncIterator[Found]:

@@ -14,7 +14,7 @@ REASONS = {
     "deleted": "has no result: it was deleted, by the retention of its topic or by a command.",
     "finished": (
         "has ended, but has no result. Results are kept for an hour. Workers with Kafka's clients store none, and"
-        " `redbroker group seek` skips jobs."
+        " `redbroker group seek` skips jobs. Redis may also have been full."
     ),
     "unknown": (
         "has no result, and does not wait any more: it was cancelled, deleted, or has ended more than an hour ago."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -10,20 +11,19 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import raised
-from redbroker.engine.loads import count_load
 from redbroker.engine.log.log import Read, values
 from redbroker.engine.shares.delayed import Place, Schedule, new_id
 from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.results import second_id
 from redbroker.engine.shares.shares import EXHAUSTED, REJECTED, Acknowledgement, AcquiredRange, ShareLimits
-from redbroker.jobs.batches import BYTES_MAX
+from redbroker.jobs.batches import BYTES_MAX, HEADERS_MAX
 from redbroker.jobs.changes import STORE_S, QueueChanges, with_time
 from redbroker.jobs.origin import Origin, no_result
 from redbroker.jobs.records import function_of, level_names, wants_result
 from redbroker.jobs.repeated import repeated
 from redbroker.jobs.timetable import next_ms, times_of
 from redbroker.wire.record_set import count_headers
-from redbroker.wire.records import HEADER_BYTES, ITEM_BYTES, iter_records, read_header
+from redbroker.wire.records import HEADER_BYTES, iter_records, read_header
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -110,8 +110,7 @@ class RedisStore:
             batch = result.batches[0].batch if result.batches else None
         if batch is None or (header := read_header(batch)).count > 1 or header.codec:
             return True  # it has just ended or moved, or is no such job
-        count_load(ITEM_BYTES * count_headers(batch[HEADER_BYTES:]))
-        return any(map(wants_result, iter_records(batch)))
+        return count_headers(batch[HEADER_BYTES:]) > HEADERS_MAX or any(map(wants_result, iter_records(batch)))
 
     async def cancel(self, topic: Topic | None, number: int, id: str, offset: int, unique: str, keep_ms: int) -> bool:
         place = None if topic is None else Place(topic, number, id, offset, unique)
@@ -141,6 +140,7 @@ class RedisStore:
         found = dict[str, str]()
         for name, schedule in (await self._delayed.next_schedules(topic)).items():
             found[name] = ""
+            await asyncio.sleep(0)
             with contextlib.suppress(ValueError):
                 if len(schedule.batch) <= BYTES_MAX:
                     found[name] = function_of(next(iter_records(schedule.batch)).value)

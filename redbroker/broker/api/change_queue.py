@@ -17,6 +17,7 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.queue_calls import require
 from redbroker.broker.requests.queue_quotas import turn
+from redbroker.engine.loads import count_load
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES
 from redbroker.security.rights import Right
 
@@ -50,4 +51,5 @@ async def change_queue(request: Any, ctx: RequestContext) -> Any:
         ctx.require(right, name)
     async with turn(request.change, QUOTAS[request.change], ctx) if request.change in QUOTAS else nullcontext():
         require(ctx, RIGHTS[request.change], request.queue)  # also after the wait
+        count_load(len(request.job))
         return API.Response(outcome=await ctx.cluster.change_queue(request.queue, request.change, request.job))

@@ -9,6 +9,7 @@ from pydantic import Field, TypeAdapter
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import Topic
+from redbroker.jobs.batches import HEADERS_MAX
 from redbroker.jobs.store import Ms, Text
 from redbroker.wire.record_set import count_headers
 from redbroker.wire.records import HEADER_BYTES, build_batch, iter_records
@@ -17,7 +18,6 @@ from redbroker.wire.validation import check_produced
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
 
-HEADERS_MAX = 1_000
 ITEMS_MAX, MORE_ITEMS = 50, {"acknowledge": 2_600, "report": 2_100, "send_due": 600}
 SCHEDULES_MAX = 10_000
 REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288}

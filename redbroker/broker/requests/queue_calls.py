@@ -45,6 +45,8 @@ RIGHTS: dict[str, Sequence[Right]] = {
 STORING = frozenset({"add", "register", "schedule", "send_due", "begin_unique", "begin", "note", "end", "report"})
 FREE = frozenset({"create", "acknowledge", "copied"})
 PROGRESS_BYTES_MAX, RESULT_BYTES_MAX = 65_536, (1 << 20) + 1
+MEMORY_SHARE_MAX = 1.02
+"""The scripts of states also write beyond `maxmemory`. From this share of it on, they do not run."""
 
 
 def require(ctx: RequestContext, rights: Sequence[Right], queue: str) -> list[Topic]:
@@ -107,7 +109,7 @@ class OwnResults:
         job, other = await asyncio.gather(results.read(id, brief=True), results.read(second, brief=True))
         if job.queue != self._queue if job else other:  # the second key stays when the first one expires
             key, job = second, other
-        rejection = ctx.engine.pressure.rejection(ResultKeys(ctx.settings.key_prefix, key).result)
+        rejection = ctx.engine.pressure.rejection(stored := ResultKeys(ctx.settings.key_prefix, key).result)
         if job and job.value is not None and name in ("begin", "store", "cancel"):
             count_load(await results.value_bytes(key))  # their scripts load it
         if not (await ctx.engine.topics.find(self._queue) or QueueChanges(ctx.engine, self._queue).topics):
@@ -116,6 +118,11 @@ class OwnResults:
             if name == "register":
                 raise rejection
             fields.pop("progress", None)
+            if ctx.engine.pressure.share(stored) > MEMORY_SHARE_MAX:
+                if name == "cancel":
+                    raise rejection
+                is_cancelled = job is not None and job.cancel
+                return {"begin": not is_cancelled, "note": is_cancelled}.get(name)
         if job is None:
             if rejection or name == "cancel":
                 return None if name == "store" else name == "begin"

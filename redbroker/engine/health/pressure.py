@@ -88,6 +88,10 @@ class Pressure:
             " `redbroker memory` shows what fills it.",
         )
 
+    def share(self, key: bytes) -> float:
+        """How much of its `maxmemory` the master of this key has used."""
+        return self.shares.get(str(self._storage.master_of(key)), 0.0)
+
     def throttle_ms(self, key: bytes) -> int:
         """How long a producer that writes to the master of this key must pause."""
         if not self.active:

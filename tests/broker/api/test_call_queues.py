@@ -156,6 +156,9 @@ async def test_a_full_redis_gets_no_new_states(shop: Team, monkeypatch: pytest.M
     assert [await shop.call(call) for call in ("begin", "note", "end")] == [True, False, None]
     job = await shop.engine.results.read(ID)
     assert job and (job.value, job.progress) == (b"=1", None)
+    monkeypatch.setattr(shop.engine.pressure, "share", lambda key: 1.1)
+    assert [await shop.call(call, data=b"=2") for call in ("begin", "note", "end")] == [True, False, None]
+    assert (await shop.engine.results.read(ID))[1:] == job[1:], "beyond maxmemory, no state grows"
 
 
 async def test_a_sender_cannot_move_a_job_into_a_queue_that_it_may_read(shop: Team) -> None:
