@@ -159,10 +159,10 @@ async def test_announcements_of_another_database_are_ignored(valkey: Server, own
         await settled(announcements, ONE)
         wait = waiting(announcements, {ONE: 5}, 1)
         for _ in range(2):
-            await others.run(script("store_result"), (ONE,), (b"", b"", 1_000))
+            await others.run(script("store_result"), (ONE,), (b"", b"!", 1_000))
         await asyncio.sleep(0.05)
         assert not wait.done() and announcements.counter(ONE) == 0
-        await storage.run(script("store_result"), (ONE,), (b"", b"", 1_000))
+        await storage.run(script("store_result"), (ONE,), (b"", b"!", 1_000))
         assert await wait is True
 
 
@@ -174,7 +174,7 @@ async def test_two_versions_in_one_database_receive_the_announcements_of_each_ot
         assert await announcements.wait({ONE: 6}, 1, 5) is True
         received: list[bytes] = []
         await announcements.listen(ONE, received.append)
-        await storage.run(script("store_result"), (ONE,), (b"", b"", 1_000))
+        await storage.run(script("store_result"), (ONE,), (b"", b"!", 1_000))
         await until(lambda: received)
         text, _, counter = received[0].partition(b" ")
         assert (text, counter[:3]) == (b"0", b"000")
