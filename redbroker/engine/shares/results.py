@@ -154,8 +154,7 @@ class Results:
 
     async def value_bytes(self, job_id: str) -> int:
         """The size of the result of a job."""
-        key = self._key(job_id)
-        return int(await self._storage.call(key, "HSTRLEN", key, "value"))
+        return int(await self._storage.run(script("result_bytes"), (self._key(job_id),), ()))
 
     async def queue_of(self, job_id: str) -> str | None:
         """The queue of a job. It is empty if that is not stored, and None if nothing is."""

@@ -1,0 +1,6 @@
+-- result_bytes: returns the size of the result of a job. Redis users with limited rights do not have HSTRLEN.
+--
+-- KEYS     result
+-- RETURNS  bytes
+
+return #(redis.call('HGET', result, 'value') or '')
