@@ -74,7 +74,7 @@ class Calls(Protocol):
     async def cancel_unique(self, topic: Topic, unique: Text) -> bool:
         """See `QueueChanges.cancel_unique`."""
 
-    async def begin_unique(self, topic: Topic, number: int, offset: Offset, id: str, unique: Text) -> bool:
+    async def begin_unique(self, topic: Topic, number: int, offset: Offset, id: Text, unique: Text) -> bool:
         """See `Delayed.begin`."""
 
     async def begin(self, id: str, attempt: Count, lock_ms: Ms, keep_ms: Ms) -> bool:

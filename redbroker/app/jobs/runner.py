@@ -355,8 +355,8 @@ class QueueRunner(Runner):
         record, partition = job.record, job.partition.share.topic_partition
         if not is_unique(record):
             return False
-        unique = unique_of(record)[:UNIQUE_KEY_BYTES_MAX]
-        begin = functools.partial(self._store.begin_unique, *partition, record.offset, id_of(record), unique)
+        id, unique = (each[:UNIQUE_KEY_BYTES_MAX] for each in (id_of(record), unique_of(record)))
+        begin = functools.partial(self._store.begin_unique, *partition, record.offset, id, unique)
         return not await repeated(begin)
 
     def _return_late(self) -> None:

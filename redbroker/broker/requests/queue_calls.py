@@ -100,6 +100,14 @@ class OwnResults:
     def _of_user(self, id: str) -> str:
         return digest(f"user {id} {self._ctx.session.principal}")
 
+    async def _may_create(self) -> bool:
+        """The right to read an ordinary topic is not enough to store states."""
+        ctx, is_queue = self._ctx, self._ctx.engine.topics.configs.is_queue
+        if is_queue(self._queue) or ctx.allows(Right.WRITE_TOPIC, self._queue, quiet=True):
+            return True
+        await ctx.engine.topics.reload()  # an app may have just created the queue
+        return is_queue(self._queue)
+
     def __getattr__(self, name: str) -> Any:
         return partial(self._change, name)
 
@@ -118,13 +126,14 @@ class OwnResults:
             if name == "register":
                 raise rejection
             fields.pop("progress", None)
-            if ctx.engine.pressure.share(stored) > MEMORY_SHARE_MAX:
+            is_cancelled = job is not None and job.cancel
+            ends_mark = is_cancelled and (name == "begin" or fields.get("cancelled"))  # until then, it has no expiry
+            if ctx.engine.pressure.share(stored) > MEMORY_SHARE_MAX and not ends_mark:
                 if name == "cancel":
                     raise rejection
-                is_cancelled = job is not None and job.cancel
-                return {"begin": not is_cancelled, "note": is_cancelled}.get(name)
+                return {"begin": True, "note": is_cancelled}.get(name)
         if job is None:
-            if rejection or name == "cancel":
+            if rejection or name == "cancel" or not await self._may_create():
                 return None if name == "store" else name == "begin"
             if key != id and await results.queue_of(self._of_user(id)) is None:
                 await results.note(self._of_user(id), queue=self._queue)

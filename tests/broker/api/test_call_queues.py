@@ -381,3 +381,10 @@ async def test_a_change_spares_a_state_that_another_team_has_stored_after_it_was
     monkeypatch.setattr(worker.engine.results, "read", AsyncMock(return_value=before._replace(queue="bank.jobs")))
     assert not (await bank.worker.send(change_queue.API, 0, queue="bank.jobs", change=change, job=ID)).error_code
     assert (await read(ID))[1:] == before[1:]
+
+
+async def test_a_reader_of_an_ordinary_topic_stores_no_results(shop: Team) -> None:
+    await shop.deny(Right.WRITE_TOPIC)
+    assert (await shop.call("end"), await shop.call("read")) == (None, None)
+    await shop.engine.topics.configs.change_group("shop.jobs", {"queue.keep.ms": "1000"})
+    assert await shop.call("end") is None and await shop.call("read")
