@@ -100,8 +100,11 @@ class QueueChanges:
         return "finished" if record.offset < 0 else await self._change("cancel", job)
 
     def is_own(self, stored: StoredJob | None) -> bool:
-        """False for the state of a job of another queue: any producer can write its id into a header."""
-        return stored is None or stored.queue in ("", self._queue)
+        """False for the state of a job of another queue: any producer can write its id into a header.
+
+        Versions up to 0.3 store results without a queue. A worker gives these to no client.
+        """
+        return stored is None or stored.queue == self._queue or (not stored.queue and self._engine.workers.node_id < 0)
 
     async def cancel_unique(self, unique: str, topics: Iterable[Topic]) -> bool:
         """Cancel a job that does not run, or delete a schedule, with this text. Returns whether there was one."""

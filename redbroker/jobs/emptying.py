@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import raised
 from redbroker.engine.loads import check_loads
 from redbroker.engine.shares.delayed import new_id
+from redbroker.engine.shares.reader import divide
 from redbroker.engine.shares.shares import AT_ONCE, Acknowledgement, ShareLimits
 from redbroker.jobs.removed import end_results, ids_in, offsets_in
 
@@ -29,10 +30,10 @@ async def skip_waiting(engine: Engine, topic: Topic, number: int, queue: str) ->
         check_loads()
         at = min(at + STEP, log.high_watermark)
         got = await share.acquire(member, LIMITS, end=at, most=STEP, begin=0, new_first=True)
-        locked = sorted(each[:2] for each in got.ranges if not each.dead)
-        if later := [Acknowledgement("return", *each) for each in locked if each[0] >= log.high_watermark]:
-            await share.acknowledge(member, LIMITS, later)  # retries of jobs that were sent meanwhile
-        if own := locked[: len(locked) - len(later)]:
+        earlier, later = divide(sorted(each for each in got.ranges if not each.dead), [(0, log.high_watermark)])
+        if later:  # retries of jobs that were sent meanwhile
+            await share.acknowledge(member, LIMITS, [Acknowledgement("return", *each[:2]) for each in later])
+        if own := [each[:2] for each in earlier]:
             await end_results(engine, queue, await ids_in(engine, topic, number, [*offsets_in(own)]), "cancelled")
             await share.acknowledge(member, LIMITS, [Acknowledgement("accept", *each) for each in own])
         counted = await engine.status.count([(topic, number, first, last + 1) for first, last in own])  # no markers

@@ -37,7 +37,7 @@ def check_items(call: str, json: bytes) -> None:
 
 async def check_schedule(topic: Topic, name: str, text: str, ctx: RequestContext) -> None:
     """Raise unless the topic can store it."""
-    if "\n" in text:
+    if not text.expandtabs().isprintable():
         raise ValueError("The times of a schedule are one line.")
     delayed = ctx.engine.delayed
     if await delayed.count_schedules(topic) >= SCHEDULES_MAX and not await delayed.find_schedule(topic, name):

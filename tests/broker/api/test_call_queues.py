@@ -388,3 +388,10 @@ async def test_a_reader_of_an_ordinary_topic_stores_no_results(shop: Team) -> No
     assert (await shop.call("end"), await shop.call("read")) == (None, None)
     await shop.engine.topics.configs.change_group("shop.jobs", {"queue.keep.ms": "1000"})
     assert await shop.call("end") is None and await shop.call("read")
+
+
+async def test_no_team_takes_over_a_result_that_was_stored_without_a_queue(shop: Team) -> None:
+    await shop.engine.results.store(ID, b"=secret")
+    await shop.call("add", data=a_job(("job-id", ID.encode()), ("job-result", b"")), delay_ms=60_000)
+    assert (await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="cancel", job=ID)).outcome == "done"
+    assert (await shop.call("read"), await shop.engine.results.queue_of(ID)) == (None, "")

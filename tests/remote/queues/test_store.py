@@ -143,3 +143,13 @@ async def test_a_fast_result_is_found_soon_and_a_slow_one_needs_few_polls() -> N
         await next_poll(polls_s[-1])
         polls_s.append(now_s() - began_s)
     assert polls_s[5] < 0.01 and len(polls_s) < 90
+
+
+@pytest.mark.virtual_time
+async def test_a_job_with_a_huge_id_runs_like_others(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    redirect(monkeypatch, valkey, None)
+    service = Service(valkey.url)
+    async with service.app:
+        await service.app.sender.store("numbers", b"7", None, [("job-unique", b"x"), ("job-id", b"\1" * 750_000)])
+        await until(lambda: service.ended)
+    assert service.began == [(7, 1)]
