@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import ConsumerRecord
 from redbroker.engine.loads import count_load
 from redbroker.wire.record_set import count_headers, decode_records
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 HEADERS_MAX = 1_000
 """Of a job that a worker stores beside the log."""
-BYTES_MAX = 2 << 20
+BYTES_MAX, ITEMS_MAX = 2 << 20, 250_000
 """Twice as much as the largest batch of Kafka's clients, with their defaults."""
 
 
@@ -26,7 +26,7 @@ def jobs_in(
 ) -> Iterator[tuple[StoredBatch, list[ConsumerRecord] | KafkaError]]:
     """The first batches with their jobs, until they have `BYTES_MAX` after decompression.
 
-    What is decoded counts as loaded, because a small batch can have a million headers.
+    What is decoded counts as loaded, because a small batch can have very many headers.
     """
     is_worker = engine.workers.node_id >= 0
     most, left = BYTES_MAX if is_worker else engine.settings.frame_bytes_max, BYTES_MAX
@@ -34,7 +34,9 @@ def jobs_in(
         shape = ConsumerRecord, (read.topic.name, read.partition), (stored.leader_epoch,)
         try:
             payload, append_ms = read_payload(stored.batch, header := read_header(stored.batch), most)
-            count_load(len(payload) * bool(header.codec) + ITEM_BYTES * (header.count + count_headers(payload)))
+            if (items := header.count + count_headers(payload)) > ITEMS_MAX and is_worker:
+                raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, f"The batch has {items:,} records and headers.")
+            count_load(len(payload) * bool(header.codec) + ITEM_BYTES * items)
             jobs = decode_records(payload, header.count, stored.base_offset, header.first_timestamp, append_ms, shape)
         except KafkaError as error:
             count_load(BYTES_MAX)

@@ -9,9 +9,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import portions
-from redbroker.engine.loads import check_loads
+from redbroker.engine.loads import check_loads, counting_loads
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.engine.shares.shares import AT_ONCE
@@ -27,13 +27,13 @@ log = logging.getLogger(__name__)
 
 STAYING = "%s:%d: the states of removed jobs stay until they expire: %s"
 READ_BYTES = 1 << 18
-DELETED_MAX = 2_000
+DELETED_MAX, DELETED_BYTES = 2_000, 64 << 20
 """Of so many jobs in a topic, the results end when it is deleted: that must be fast, however many there are."""
 
 
 async def ids_in(engine: Engine, topic: Topic, number: int, offsets: Sequence[int]) -> list[str]:
     """The ids of the jobs with `result=` at these sorted offsets, as far as they can be read."""
-    found, wanted, at = list[str](), set(offsets), 0
+    found, wanted, at = dict[int, str](), set(offsets), 0
     while at < len(offsets):
         try:
             check_loads()
@@ -47,10 +47,12 @@ async def ids_in(engine: Engine, topic: Topic, number: int, offsets: Sequence[in
             if isinstance(jobs, KafkaError):
                 log.warning(STAYING, topic.name, number, jobs)
             else:
-                found += [id_of(job) for job in jobs if job.headers and job.offset in wanted and wants_result(job)]
+                ids = ((job.offset, id_of(job)) for job in jobs if job.offset in wanted and wants_result(job))
+                found.update(each for each in ids if OWN_ID.fullmatch(each[1]))
+                jobs.clear()  # not kept during the next read
             if (at := bisect_left(offsets, stored.next_offset, at)) == len(offsets):
                 break
-    return found
+    return [*found.values()]
 
 
 def offsets_in(ranges: Iterable[tuple[int, int]]) -> Iterator[int]:
@@ -61,13 +63,19 @@ def offsets_in(ranges: Iterable[tuple[int, int]]) -> Iterator[int]:
 async def unfinished_ids(engine: Engine, topic: Topic, queue: str) -> list[str]:
     """The ids of some unfinished jobs of each partition: the first ones in its log, and the first delayed ones."""
     found, most = list[str](), max(1, DELETED_MAX // topic.partitions)
-    for number in range(topic.partitions):
-        share = engine.shares.of(topic, number, queue)
-        start = (await engine.log.partitions.confirmed_state(share.partition)).log_start_offset
-        held = [(max(start, first), last) for first, last, *_ in await share.held(start, most)]
-        new = max(start, (await share.describe()).next_offset)
-        found += await ids_in(engine, topic, number, [*islice(offsets_in([*held, (new, new + most)]), most)])
-        found += [id for _, id in await engine.delayed.after(topic, number, 0, "", most)]
+
+    def check() -> None:
+        if loads.nbytes > DELETED_BYTES:
+            raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, "The jobs are too large to read them all.")
+
+    with counting_loads(check) as loads:
+        for number in range(topic.partitions):
+            share = engine.shares.of(topic, number, queue)
+            start = (await engine.log.partitions.confirmed_state(share.partition)).log_start_offset
+            held = [(max(start, first), last) for first, last, *_ in await share.held(start, most)]
+            new = max(start, (await share.describe()).next_offset)
+            found += await ids_in(engine, topic, number, [*islice(offsets_in([*held, (new, new + most)]), most)])
+            found += [id for _, id in await engine.delayed.after(topic, number, 0, "", most)]
     return found
 
 

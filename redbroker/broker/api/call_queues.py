@@ -22,7 +22,7 @@ from redbroker.broker.api import api
 from redbroker.broker.quotas import Timed
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
-from redbroker.broker.requests.queue_calls import run
+from redbroker.broker.requests.queue_calls import LOADING, run
 from redbroker.engine.log.log import values
 from redbroker.jobs.call_format import CALLS_MAX, JSON_BYTES_MAX
 from redbroker.security.quotas import REQUEST_TIME
@@ -57,7 +57,6 @@ API = api(
 )  # fmt: skip
 Result = API.response.struct("results")
 
-ALONE = ("schedule", "scheduled", "send_due", "find", "cancel", "cancel_unique")
 FEW = ("read", "acknowledge", "copied")
 FEW_AT_ONCE, RESPONSE_BYTES, TURNS_S = 8, 4 << 20, 0.1
 
@@ -67,7 +66,7 @@ async def call_queues(request: Any, ctx: RequestContext) -> Any:
     if len(request.calls) > CALLS_MAX or sum(len(each.arguments) for each in request.calls) > JSON_BYTES_MAX:
         limits = f"{CALLS_MAX} calls, with {JSON_BYTES_MAX:,} bytes of arguments"
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"A request can have at most {limits}.")
-    turns = dict.fromkeys(ALONE, asyncio.Semaphore(1)) | dict.fromkeys(FEW, asyncio.Semaphore(FEW_AT_ONCE))
+    turns = dict.fromkeys(LOADING, asyncio.Semaphore(1)) | dict.fromkeys(FEW, asyncio.Semaphore(FEW_AT_ONCE))
     quotas, nbytes, end_s = ctx.broker.quotas, 0, math.inf
 
     async def result(call: Any) -> Any:

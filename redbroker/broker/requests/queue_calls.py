@@ -15,7 +15,7 @@ from pydantic import ValidationError
 
 from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.broker.requests.queue_arguments import check_items, check_report, check_schedule, checked_batch
-from redbroker.broker.requests.queue_quotas import turn
+from redbroker.broker.requests.queue_quotas import semaphore_of, turn
 from redbroker.engine.keys import ResultKeys
 from redbroker.engine.loads import count_load
 from redbroker.engine.metadata.configs import queue_of
@@ -43,6 +43,8 @@ RIGHTS: dict[str, Sequence[Right]] = {
     **dict.fromkeys(("acknowledge", "copied", "report"), MEMBER),
 }
 STORING = frozenset({"add", "register", "schedule", "send_due", "begin_unique", "begin", "note", "end", "report"})
+LOADING, LOADING_AT_ONCE = ("schedule", "scheduled", "send_due", "find", "cancel", "cancel_unique"), 8
+"""These load whole jobs."""
 FREE = frozenset({"create", "acknowledge", "copied"})
 PROGRESS_BYTES_MAX, RESULT_BYTES_MAX = 65_536, (1 << 20) + 1
 MEMORY_SHARE_MAX = 1.02
@@ -51,8 +53,8 @@ MEMORY_SHARE_MAX = 1.02
 
 def require(ctx: RequestContext, rights: Sequence[Right], queue: str) -> list[Topic]:
     """Raise unless the client has the rights on the group of a queue, and on all its topics. Returns these."""
-    if len(queue) > NAME_LENGTH_MAX:
-        message = f"The name of a queue has at most {NAME_LENGTH_MAX} characters."
+    if not 0 < len(queue) <= NAME_LENGTH_MAX:
+        message = f"The name of a queue has 1 to {NAME_LENGTH_MAX} characters."
         raise KafkaError(ErrorCode.INVALID_TOPIC_EXCEPTION, message)
     topics = QueueChanges(ctx.engine, queue).topics
     owner, is_queue = queue_of(queue), ctx.engine.topics.configs.is_queue
@@ -74,6 +76,15 @@ def topic_among(topics: Sequence[Topic], topic_id: UUID, number: int) -> Topic |
 
 def no_topic() -> KafkaError:
     return KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "The queue has no topic.")
+
+
+async def may_store(queue: str, ctx: RequestContext) -> bool:
+    """The right to read an ordinary topic is not enough to store states and reports."""
+    is_queue = ctx.engine.topics.configs.is_queue
+    if is_queue(queue) or ctx.allows(Right.WRITE_TOPIC, queue, quiet=True):
+        return True
+    await ctx.engine.topics.reload()  # an app may have just created the queue
+    return is_queue(queue)
 
 
 class OwnResults:
@@ -100,14 +111,6 @@ class OwnResults:
     def _of_user(self, id: str) -> str:
         return digest(f"user {id} {self._ctx.session.principal}")
 
-    async def _may_create(self) -> bool:
-        """The right to read an ordinary topic is not enough to store states."""
-        ctx, is_queue = self._ctx, self._ctx.engine.topics.configs.is_queue
-        if is_queue(self._queue) or ctx.allows(Right.WRITE_TOPIC, self._queue, quiet=True):
-            return True
-        await ctx.engine.topics.reload()  # an app may have just created the queue
-        return is_queue(self._queue)
-
     def __getattr__(self, name: str) -> Any:
         return partial(self._change, name)
 
@@ -133,7 +136,7 @@ class OwnResults:
                     raise rejection
                 return {"begin": True, "note": is_cancelled}.get(name)
         if job is None:
-            if rejection or name == "cancel" or not await self._may_create():
+            if rejection or name == "cancel" or not await may_store(self._queue, ctx):
                 return None if name == "store" else name == "begin"
             if key != id and await results.queue_of(self._of_user(id)) is None:
                 await results.note(self._of_user(id), queue=self._queue)
@@ -155,9 +158,11 @@ async def run(call: Any, ctx: RequestContext) -> bytes:
         return [] if name == "read" and not queue else require(ctx, rights, queue)  # `OwnResults` finds the queue
 
     if name in FREE:
-        return await result_of(call, topics(), ctx)
+        async with semaphore_of("free", ctx, CALLS_MAX):
+            return await result_of(call, topics(), ctx)
     kind = "member" if rights is MEMBER else "call"  # senders must not hold up the jobs that run
-    async with turn(kind, PRODUCER_BYTES if name in STORING else CONSUMER_BYTES, ctx, CALLS_MAX):
+    kind, at_once = (name, LOADING_AT_ONCE) if name in LOADING else (kind, CALLS_MAX)
+    async with turn(kind, PRODUCER_BYTES if name in STORING else CONSUMER_BYTES, ctx, at_once):
         count_load(len(queue) + len(call.arguments) + len(call.data or b""))
         return await result_of(call, topics(), ctx)
 
@@ -213,6 +218,8 @@ async def arguments_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) 
         if any(before >= after for before, after in pairwise(edges)):
             raise ValueError("The acknowledgements must be in order, and must not overlap.")
     elif name == "report":
+        if not (topics and await may_store(call.queue, ctx)):
+            given["texts"] = {}
         for text in filter(None, given["texts"].values()):
             check_report(given["part"], text)
     return given | {"data": data} if "data" in types else given

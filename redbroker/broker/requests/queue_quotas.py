@@ -45,10 +45,15 @@ def _paying(quota: str, ctx: RequestContext, end_s: float) -> Iterator[None]:
             pay()
 
 
+def semaphore_of(kind: str, ctx: RequestContext, at_once: int) -> asyncio.Semaphore:
+    """Limits how many requests of a kind run at once for a user, with any number of clients."""
+    return ctx.broker.turns.setdefault((ctx.session.holder, kind), asyncio.Semaphore(at_once))
+
+
 @asynccontextmanager
 async def turn(kind: str, quota: str, ctx: RequestContext, at_once: int = AT_ONCE) -> AsyncIterator[None]:
-    """For a request that can load many jobs. Few of each kind run at once for a user, with any number of clients."""
+    """Wait until few others of its kind run, and pay for what the block loads."""
     end_s = monotonic() + TURN_S
-    async with ctx.broker.turns.setdefault((ctx.session.holder, kind), asyncio.Semaphore(at_once)):
+    async with semaphore_of(kind, ctx, at_once):
         with _paying(quota, ctx, end_s):
             yield

@@ -17,6 +17,7 @@ from redbroker.engine.log.log import Append
 from redbroker.jobs.call_format import CALLS_MAX, JSON_BYTES_MAX, format_of
 from redbroker.jobs.listing import list_jobs
 from redbroker.jobs.redis_store import RedisStore
+from redbroker.jobs.removed import unfinished_ids
 from redbroker.jobs.store import Calls
 from redbroker.security.rights import Right
 from redbroker.wire.records import Record, build_batch
@@ -395,3 +396,11 @@ async def test_no_team_takes_over_a_result_that_was_stored_without_a_queue(shop:
     await shop.call("add", data=a_job(("job-id", ID.encode()), ("job-result", b"")), delay_ms=60_000)
     assert (await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="cancel", job=ID)).outcome == "done"
     assert (await shop.call("read"), await shop.engine.results.queue_of(ID)) == (None, "")
+
+
+async def test_removing_jobs_keeps_no_long_ids_and_decodes_a_limited_amount(shop: Team) -> None:
+    ids = [f"{number:016}" for number in range(6)]
+    for id, headers in (("x" * 1_000, 0), ("f" * 16, 250_000), *((each, 200_000) for each in ids)):
+        batch = a_job(("job-id", id.encode()), ("job-result", b""), *[("", b"")] * headers)
+        await shop.engine.log.append([Append.of(shop.topic, 0, batch)], acks=1, timeout_ms=1_000)
+    assert await unfinished_ids(shop.engine, shop.topic, "shop.jobs") == ids[:3]

@@ -150,6 +150,6 @@ async def test_a_job_with_a_huge_id_runs_like_others(valkey: Server, monkeypatch
     redirect(monkeypatch, valkey, None)
     service = Service(valkey.url)
     async with service.app:
-        await service.app.sender.store("numbers", b"7", None, [("job-unique", b"x"), ("job-id", b"\1" * 750_000)])
+        await service.queue.sender.store("numbers", b"7", None, [("job-unique", b"x"), ("job-id", b"\1" * 750_000)])
         await until(lambda: service.ended)
     assert service.began == [(7, 1)]
