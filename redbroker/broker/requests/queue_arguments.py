@@ -21,8 +21,11 @@ if TYPE_CHECKING:
 ITEMS_MAX, MORE_ITEMS = 50, {"acknowledge": 2_600, "report": 2_100, "send_due": 600}
 SCHEDULES_MAX = 10_000
 REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288}
+Attempts = Annotated[int, Field(ge=0, le=10**9)]
 Seconds = Annotated[float, Field(ge=-1e12, le=1e12)]
-PERIODS = TypeAdapter[Any](Annotated[list[tuple[Text, Ms, Ms, Ms, Ms, Seconds, Seconds]], Field(fail_fast=True)])
+PERIODS = TypeAdapter[Any](
+    Annotated[list[tuple[Text, Ms, Ms, Attempts, Attempts, Seconds, Seconds]], Field(fail_fast=True)]
+)
 RUNNING = TypeAdapter(tuple[Text, dict[Text, Ms]])
 
 

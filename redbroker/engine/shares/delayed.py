@@ -224,7 +224,7 @@ class Delayed:
             script("list_delayed"), (self._keys(topic, number).delayed,), (due_ms, id, count)
         )
         return [
-            (int(float(time_ms)), member[:ID_CHARACTERS].decode())
+            (int(float(time_ms)), loaded(member)[:ID_CHARACTERS].decode())
             for member, time_ms in zip(found[::2], found[1::2], strict=True)
         ]
 

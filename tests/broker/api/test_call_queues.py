@@ -133,18 +133,23 @@ async def test_wrong_arguments_are_rejected(shop: Team) -> None:
     assert only(response, "results").error_code == ErrorCode.UNSUPPORTED_VERSION
 
 
-@pytest.mark.parametrize(
-    ("call", "quota"), [("add", "producer_byte_rate"), ("end", "producer_byte_rate"), ("read", "consumer_byte_rate")]
-)
-async def test_calls_count_for_quotas_but_jobs_can_always_end(shop: Team, call: str, quota: str) -> None:
+async def test_polls_leave_the_quota_for_jobs(shop: Team) -> None:
+    await shop.call("end", data=bytes(20_000))
+    await shop.limit("consumer_byte_rate", 1_000)
+    assert isinstance(await shop.call("read"), list) and (pause_ms := shop.throttle_ms) > 15_000
+    assert await shop.call("read") is await shop.call("find") is ErrorCode.THROTTLING_QUOTA_EXCEEDED
+    assert 0 < shop.throttle_ms <= pause_ms
+    assert (await shop.call("acknowledge"), shop.throttle_ms) == ([0], 0)
+
+
+@pytest.mark.parametrize("call", ["add", "end"])
+async def test_calls_count_for_quotas_but_jobs_can_always_end(shop: Team, call: str) -> None:
     data = a_batch(bytes(20_000))
-    await shop.call("end", data=data)
-    await shop.limit(quota, 1_000)
-    given = {} if call == "read" else {"data": data}
-    for id in (ID, ID) if call == "read" else ("a" * 16, "b" * 16):
-        assert not isinstance(await shop.call(call, id=id, **given), ErrorCode)
+    await shop.limit("producer_byte_rate", 1_000)
+    for id in ("a" * 16, "b" * 16):
+        assert not isinstance(await shop.call(call, id=id, data=data), ErrorCode)
         assert shop.throttle_ms > 15_000
-    assert await shop.call(call, **given) is ErrorCode.KAFKA_STORAGE_ERROR
+    assert await shop.call(call, data=data) is ErrorCode.KAFKA_STORAGE_ERROR
     assert (await shop.call("acknowledge"), shop.throttle_ms) == ([0], 0)
 
 
