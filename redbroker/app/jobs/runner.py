@@ -262,13 +262,13 @@ class QueueRunner(Runner):
                     errors.append(delivery)
                 elif delivery.ranges:
                     found += self._take(topic, number, delivery)
+            if found:  # now, because a quota can delay the next read
+                self._locked.set()
+                self.reporter.locked.set()
+                self._start()
             if found >= most:
                 break
-        if found:
-            self._locked.set()
-            self.reporter.locked.set()
-            self._start()
-        elif errors:
+        if errors and not found:
             if errors[0].code in REFUSED:
                 raise errors[0]
             if not errors[0].retriable:

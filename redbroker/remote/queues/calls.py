@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from redbroker.remote.target import Address
     from redbroker.remote.topics import RemoteTopics
 
+LANES = {"acknowledge": "job locks", "read": "job polls", "find": "job polls"}
+"""A quota pauses a whole connection."""
 FULL_BYTES = 1 << 19
 
 
@@ -53,7 +55,7 @@ class QueueCalls:
         if (topic := arguments.pop("topic", None)) is not None:
             call["topic_id"] = topic.id
         call["arguments"] = to_json(arguments, bytes_mode="base64")
-        lane = "job locks" if name == "acknowledge" else "job calls"  # a quota pauses the other connection
+        lane = LANES.get(name, "job calls")
         if lane not in self._waiting:
             self._waiting[lane] = deque()
             self._tasks.start(self._send(lane))

@@ -49,7 +49,7 @@ class WorkerReader:
         self._calls, self._queue, self._member, self._rules, self._on_dead = calls, queue, member, rules, on_dead
         self._known: dict[tuple[UUID, int], StoredBatch] = {}  # the last batch of each partition
         self._counts: dict[UUID, tuple[int, int]] = {}  # `unread` and `oldest_ms` of each topic
-        self.new_first = False
+        self._was_throttled = self.new_first = False
 
     @property
     def unread(self) -> int:
@@ -74,7 +74,10 @@ class WorkerReader:
             response = await self._ask(partitions, max_records=max_records, max_bytes=max_bytes)
         except KafkaError as error:
             return [error] * len(partitions)
-        self._counts[partitions[0][0].id] = response.unread, response.oldest_ms
+        if response.throttle_time_ms and not any(each.ranges for each in response.partitions):
+            self._was_throttled = True
+        else:
+            self._counts[partitions[0][0].id] = response.unread, response.oldest_ms
         for (topic, number), result in zip(partitions, response.partitions, strict=True):
             ranges = [
                 AcquiredRange(each.first_offset, each.last_offset, each.attempts, each.expired, bytes(each.dead))
@@ -92,6 +95,9 @@ class WorkerReader:
         wait_s = min(timeout_s, WAIT_S_MAX)
         if not partitions:
             return await asyncio.sleep(wait_s)
+        if self._was_throttled:  # the first request after the pause must be a read, or others use up the quota again
+            self._was_throttled = False
+            return None
         try:
             await self._ask(partitions, max_wait_ms=int(wait_s * 1000), wait_s=wait_s)
         except KafkaError:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.log.log import Append
+from redbroker.engine.shares.reader import ShareRules
+from redbroker.engine.shares.shares import ShareLimits
+from redbroker.remote.queues.reader import WorkerReader
 from redbroker.security.rights import Right
 from redbroker.wire.records import read_header
 from tests.support.queue_calls import Partition, Team
@@ -95,3 +99,17 @@ async def test_all_partitions_share_the_bytes_of_a_request(shop: Team, max_bytes
         response = await team.lock(partitions=partitions, max_records=100, max_bytes=max_bytes)
         sizes.append(sum(len(each.records) for each in response.partitions))
     assert (sum(sizes), max(sizes)) == (19 * len(batch), max(1, max_bytes // len(batch)) * len(batch))
+
+
+async def test_after_a_pause_for_the_quota_the_sdk_asks_for_jobs_at_once(shop: Team) -> None:
+    asked, partitions = [], [(shop.topic, 0)]
+
+    async def ask(_, max_records=0, **fields):
+        asked.append(max_records)
+        return await shop.lock(max_records=max_records)
+
+    reader = WorkerReader(SimpleNamespace(ask=ask), "shop.jobs", "ann", lambda: ShareRules(ShareLimits()), print)
+    await shop.limit("consumer_byte_rate", 1_000)
+    assert [(await reader.read(partitions, max_records=1, max_bytes=1))[0].records for _ in "12"] == [1, 0]
+    await reader.wait(partitions, 1)
+    assert (asked, reader.unread) == ([1, 1], 1)
