@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.job_processor import UnfinishedJob
 from redbroker.base.background import Tasks
+from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import logger_name
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.base.types import TopicPartition
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.reader import Delivery, is_hidden
@@ -22,13 +24,14 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.job_processor import JobProcessor
     from redbroker.app.jobs.records import BatchDecoder
     from redbroker.engine.interface import ClientLog
+    from redbroker.engine.log.reading import ReadResult
     from redbroker.engine.shares.shares import AcquiredRange
     from redbroker.jobs.store import QueueStore, Share
 
 
 log = logging.getLogger(logger_name(__name__))
 
-READ_BYTES = 1 << 20
+READ_BYTES, READ_S = 1 << 20, 10.0
 
 
 class DeadJobs:
@@ -61,16 +64,20 @@ class DeadJobs:
     async def _bury_range(self, share: Share, dead: AcquiredRange) -> None:
         (topic, number), offset = share.topic_partition, dead.first_offset
         while offset <= dead.last_offset:
-            read = Read(topic, number, offset, READ_BYTES, committed=True)
-            [result] = await self._log.read([read], max_bytes=READ_BYTES)
-            if isinstance(result, KafkaError):
-                if result.code is ErrorCode.OFFSET_OUT_OF_RANGE:
-                    return  # deleted by a command
-                raise result
-            if not result.batches:
+            read = partial(self._read, Read(topic, number, offset, READ_BYTES, committed=True))
+            if (result := await Backoff(0.01, 0.1).retry(read, within_s=READ_S)) is None:
                 return
             batches = [each for each in result.batches if not is_hidden(each, result.aborted)]
             found = Delivery(batches, [dead._replace(first_offset=offset)])
             for record, _ in self._decoder.records(topic.name, number, found):
                 await self._processor.bury(record, dead.attempts, UnfinishedJob(dead.attempts, dead.owner != EXHAUSTED))
             offset = result.batches[-1].next_offset
+
+    async def _read(self, read: Read) -> ReadResult | None:
+        """None if the jobs are deleted. A worker can return nothing for a while: for a quota, or for the bucket."""
+        [found] = await self._log.read([read], max_bytes=READ_BYTES)
+        if isinstance(found, KafkaError) and found.code is ErrorCode.OFFSET_OUT_OF_RANGE:
+            return None
+        if not (result := raised(found)).batches and read.offset < result.high_watermark:
+            raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, "Their records have not arrived yet.")
+        return result if result.batches else None

@@ -3,7 +3,7 @@
 * `change` is cancel, run, pause, resume or empty; another one is UNSUPPORTED_VERSION. `redbroker/admin/queues.py` has
   the rights of each, and `redbroker/admin/cluster.py` the outcomes.
 * The jobs that it loads count for the client's quota to consume; with run, for its quota to produce.
-* A change of many jobs stops after 30 seconds, or far above the quota. A repeated request continues it.
+* A change of many jobs stops after 15 seconds, or far above the quota. A repeated request continues it.
 """
 
 from __future__ import annotations

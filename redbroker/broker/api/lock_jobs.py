@@ -4,6 +4,7 @@
 * The request has the limits of the app: see `ShareLimits`. A range with a `dead` owner has had its last attempt. The
   member stores its dead letters.
 * With `max_records` 0, nothing is locked: the request waits up to `max_wait_ms`, or without that, counts the jobs.
+* Above the quota to consume, nothing is locked, and `unread` is -1.
 * A member often locks a batch in parts. The response omits the batch that it has, at `known_offset` in `known_epoch`.
 """
 
@@ -90,7 +91,7 @@ async def lock_jobs(request: Any, ctx: RequestContext) -> Any:
 
     reader = reader_of(request, ctx, on_dead)
     if quotas.exceeded(CONSUMER_BYTES, ctx):
-        return API.Response(partitions=[*results.values()])
+        return API.Response(unread=-1, partitions=[*results.values()])
     if request.max_records > 0:
         max_bytes = quotas.fetch_bytes(max(1, min(request.max_bytes, BYTES_MAX, ctx.settings.fetch_bytes_max)), ctx)
         found = await reader.read(partitions, max_records=min(request.max_records, RECORDS_MAX), max_bytes=max_bytes)

@@ -16,7 +16,8 @@ from redbroker.security.quota_rates import PAUSE_S_MAX
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
 
-AT_ONCE, TURN_S = 2, 30.0
+AT_ONCE, TURN_S = 2, 15.0
+"""A command waits a little longer for its response."""
 
 
 @contextmanager

@@ -74,7 +74,7 @@ class WorkerReader:
             response = await self._ask(partitions, max_records=max_records, max_bytes=max_bytes)
         except KafkaError as error:
             return [error] * len(partitions)
-        if response.throttle_time_ms and not any(each.ranges for each in response.partitions):
+        if response.unread < 0:
             self._was_throttled = True
         else:
             self._counts[partitions[0][0].id] = response.unread, response.oldest_ms

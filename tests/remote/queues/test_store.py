@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from pathlib import Path
 
 import pytest
@@ -10,8 +11,9 @@ import pytest
 from redbroker import Job, RedBroker, Retry
 from redbroker.app.jobs.job_results import JobError
 from redbroker.app.jobs.stores import store_of
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.shares.shares import ShareLimits
+from redbroker.remote.log import RemoteLog
 from redbroker.remote.queues.store import next_poll
 from tests.app.jobs.test_runner import Service
 from tests.support.remote_engines import redirect
@@ -108,6 +110,15 @@ async def test_a_job_whose_last_process_has_died_becomes_a_dead_letter(
         await asyncio.gather(service.queue.send(0), service.queue.send(1))
         share = engine.shares.of(engine.topics.all()["numbers"], 0, "numbers")
         await share.acquire("dead", ShareLimits(lock_ms=1_000), end=1, most=1, begin=0)
+    read, reads = RemoteLog.read, itertools.count()
+
+    async def slow_read(*args, **options):
+        """First the quota is used up, and then the bucket is slow."""
+        [found] = await read(*args, **options)
+        early = {0: KafkaError(ErrorCode.THROTTLING_QUOTA_EXCEEDED), 1: found._replace(batches=[])}
+        return [early.get(next(reads), found)]
+
+    monkeypatch.setattr(RemoteLog, "read", slow_read)
     async with service.app:
         engine = service.app.connection.engine
         assert engine.is_remote
