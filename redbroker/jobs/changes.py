@@ -91,13 +91,16 @@ class QueueChanges:
 
     async def _cancel(self, job: FoundJob) -> Outcome:
         id, record = id_of(job.record), job.record
-        if wants_result(record) and OWN_ID.fullmatch(id) and self.is_own(await self._results.read(id, brief=True)):
+        if wants_result(record) and OWN_ID.fullmatch(id) and self.is_own(await self._state(id)):
             await self._results.note(id, queue=self._queue)  # its sender may not have stored that yet
             place = Place(job.topic, record.partition, id, record.offset, unique_of(record))
             return "done" if await self.cancel_by_id(id, result_ms(record), place) else "finished"
         if (job.key or record.offset < 0) and await self._take_out(job.topic, record.partition, job.key, id):
             return "done"
         return "finished" if record.offset < 0 else await self._change("cancel", job)
+
+    async def _state(self, id: str) -> StoredJob | None:
+        return await self._results.read(id, brief=True, queue=self._queue)
 
     def is_own(self, stored: StoredJob | None) -> bool:
         """False for the state of a job of another queue: any producer can write its id into a header.
@@ -158,7 +161,7 @@ class QueueChanges:
             needs_mark = gone.offset >= 0 and key == own_key(id)  # without a text, a process looks only at the result
             if (needs_mark and not is_out) or (gone.batch and not any(map(wants_result, iter_records(gone.batch)))):
                 return
-            if not self.is_own(stored := await self._results.read(id, brief=True)):
+            if not self.is_own(stored := await self._state(id)):
                 return
             keep_ms = TTL_MS if stored is None else Origin.of(stored).keep_ms
             cancelled, keep_ms = no_result(id, self._queue, "cancelled"), max(keep_ms, TTL_MS * needs_mark)
@@ -192,7 +195,7 @@ class QueueChanges:
             return await self._change("run", job)
         batch = with_time(job.batch, min(record.timestamp_ms, await engine.delayed.now_ms(job.topic)))
         await engine.delayed.advance(job.topic, record.partition, DelayedRecord(0, id, job.key, batch))
-        if (stored := await self._results.read(id, brief=True)) is not None and stored.sent and self.is_own(stored):
+        if (stored := await self._state(id)) is not None and stored.sent and self.is_own(stored):
             await self._results.note(id, self._queue, sent=dataclasses.replace(Origin.of(stored), due_ms=0).pack())
         return "done"
 
@@ -214,7 +217,7 @@ class QueueChanges:
             places.append(Place(topics[named[1]], int(named[2]), "", int(named[3])))
         if not OWN_ID.fullmatch(name):
             return places
-        stored = await self._results.read(name, brief=True)
+        stored = await self._state(name)
         origin = Origin() if stored is None else Origin.of(stored)
         if (known := topics.get(origin.topic)) is not None and str(known.id) == origin.topic_id:
             return [*places, Place(known, origin.partition, name, origin.offset, origin.unique)]

@@ -83,7 +83,7 @@ async def end_results(engine: Engine, queue: str, ids: Iterable[str], reason: st
     """Store one of `REASONS` as the result of these jobs, unless they have ended. Raises KafkaError."""
 
     async def end(id: str) -> None:
-        job = await engine.results.read(id, brief=True)
+        job = await engine.results.read(id, brief=True, queue=queue)
         if job is not None and job.queue == queue and (job.value is None or job.cancel):
             value = no_result(id, queue, "cancelled" if job.cancel else reason) if job.value is None else b""
             keep_ms = max(TTL_MS, Origin.of(job).keep_ms)

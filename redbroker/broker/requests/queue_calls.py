@@ -96,17 +96,17 @@ class OwnResults:
     def __init__(self, ctx: RequestContext, queue: str) -> None:
         self._ctx, self._queue, self._results = ctx, queue, ctx.engine.results
 
-    async def read(self, id: str, *, brief: bool = False) -> StoredJob | None:
+    async def read(self, id: str, *, brief: bool = False, queue: str = "") -> StoredJob | None:
         """See `Results.read`."""
-        read = partial(self._results.read, brief=brief)
-        ctx, queue, job = self._ctx, self._queue, await read(id)
+        ctx, queue = self._ctx, self._queue
         if not queue:
-            queue = job.queue if job else ""
+            queue = await self._results.queue_of(id) or ""
             is_seen = queue and any(ctx.allows(each, queue, quiet=True) for each in (*READER, *SENDER))
             if not (queue := queue if is_seen else await self._results.queue_of(self._of_user(id)) or ""):
                 return None
             require(ctx, READER, queue)
-        return job if job and job.queue == queue else await read(second_id(id, queue))
+        read = partial(self._results.read, brief=brief, queue=queue)
+        return job if (job := await read(id)) and job.queue == queue else await read(second_id(id, queue))
 
     def _of_user(self, id: str) -> str:
         return digest(f"user {id} {self._ctx.session.principal}")
@@ -117,7 +117,7 @@ class OwnResults:
     async def _change(self, name: str, id: str, *args: Any, **fields: Any) -> Any:
         """In a full Redis, and without a topic, jobs must end, but get no new key and no progress."""
         ctx, results, key, second = self._ctx, self._results, id, second_id(id, self._queue)
-        job, other = await asyncio.gather(results.read(id, brief=True), results.read(second, brief=True))
+        job, other = await asyncio.gather(*(results.read(each, brief=True, queue=self._queue) for each in (id, second)))
         if job.queue != self._queue if job else other:  # the second key stays when the first one expires
             key, job = second, other
         rejection = ctx.engine.pressure.rejection(stored := ResultKeys(ctx.settings.key_prefix, key).result)

@@ -139,9 +139,12 @@ class Results:
         """The dead letter of a job was sent again, after `failed` was read."""
         await self._write(job_id, topic, "reopen_job", failed.until, sent, UNFINISHED_MS, self._held(job_id))
 
-    async def read(self, job_id: str, *, brief: bool = False) -> StoredJob | None:
-        """All that is stored of a job. With `brief`, its value and progress are empty if it has them."""
-        now_ms, *words = loaded(await self._storage.run(script("read_job"), (self._key(job_id),), (int(brief),)))
+    async def read(self, job_id: str, *, brief: bool = False, queue: str = "") -> StoredJob | None:
+        """All that is stored of a job. With `brief`, its value and progress are empty if it has them.
+
+        If it is a job of another `queue`, only the name of that is loaded.
+        """
+        now_ms, *words = loaded(await self._storage.run(script("read_job"), (self._key(job_id),), (int(brief), queue)))
         if not words:
             return None
         field = dict(zip(words[::2], words[1::2], strict=True)).get

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from redbroker.remote.target import Address
     from redbroker.remote.topics import RemoteTopics
 
-LANES = {"acknowledge": "job locks", "read": "job polls", "find": "job polls"}
+LANES = {"acknowledge": "job locks", "copied": "job locks", "read": "job polls", "find": "job polls"}
 """A quota pauses a whole connection."""
 FULL_BYTES = 1 << 19
 

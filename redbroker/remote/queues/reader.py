@@ -74,6 +74,9 @@ class WorkerReader:
             response = await self._ask(partitions, max_records=max_records, max_bytes=max_bytes)
         except KafkaError as error:
             return [error] * len(partitions)
+        except asyncio.CancelledError:
+            await self.close()  # after a pause for a quota, the worker would still lock jobs
+            raise
         if response.unread < 0:
             self._was_throttled = True
         else:

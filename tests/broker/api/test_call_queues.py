@@ -409,3 +409,13 @@ async def test_removing_jobs_keeps_no_long_ids_and_decodes_a_limited_amount(shop
         batch = a_job(("job-id", id.encode()), ("job-result", b""), *[("", b"")] * headers)
         await shop.engine.log.append([Append.of(shop.topic, 0, batch)], acks=1, timeout_ms=1_000)
     assert await unfinished_ids(shop.engine, shop.topic, "shop.jobs") == ids[:3]
+
+
+async def test_no_team_pays_for_the_state_of_another_one(worker: DirectWorker, shop: Team) -> None:
+    bank = await Team.of(worker, "bank")
+    await shop.call("register", data=b"x" * 60_000)
+    await shop.call("end", data=bytes(500_000))
+    for quota in ("consumer_byte_rate", "producer_byte_rate"):
+        await bank.limit(quota, 10_000)
+    for call, queue in (("read", ""), *((each, "bank.jobs") for each in ("read", "begin", "note", "cancel", "end"))):
+        assert not isinstance(await bank.call(call, queue=queue), ErrorCode) and not bank.throttle_ms, call
