@@ -12,6 +12,8 @@ from redbroker.jobs.store import Calls
 
 CALLS_MAX, JSON_BYTES_MAX = 200, 4 << 20
 """Of one request."""
+CONSUMING = ("read", "find", "scheduled", "cancel", "cancel_unique")
+"""The calls that count for the quota to consume."""
 CONFIG = ConfigDict(val_json_bytes="base64", ser_json_bytes="base64", extra="forbid")
 
 

@@ -150,6 +150,7 @@ async def on_kafka(address: str, settings: Settings, client_id: str = "tests") -
         return results
 
     async def delete(*names: str) -> None:
+        await remote.topics.reload()  # a topic that it does not know yet would seem deleted too early
         await remote.brokers.ask("delete_topics", topics=[{"name": name} for name in names], timeout_ms=10_000)
         while remote.topics.all().keys() & names:
             await asyncio.sleep(0.02)

@@ -26,7 +26,7 @@ from redbroker.app.jobs.dead_jobs import DeadJobs
 from redbroker.app.jobs.finished_jobs import FinishedJobs
 from redbroker.app.jobs.job_processor import JobProcessor
 from redbroker.app.jobs.levels import Turns
-from redbroker.app.jobs.locked_partition import LockedJob, LockedPartition
+from redbroker.app.jobs.locked_partition import DELETED, LockedJob, LockedPartition
 from redbroker.app.jobs.membership import REFUSED, ShareMembership
 from redbroker.app.jobs.records import BatchDecoder
 from redbroker.app.jobs.reporter import Reporter
@@ -356,7 +356,15 @@ class QueueRunner(Runner):
         if not is_unique(record):
             return False
         id, unique = (each[:UNIQUE_KEY_BYTES_MAX] for each in (id_of(record), unique_of(record)))
-        begin = functools.partial(self._store.begin_unique, *partition, record.offset, id, unique)
+
+        async def begin() -> bool:
+            try:
+                return await self._store.begin_unique(*partition, record.offset, id, unique)
+            except KafkaError as error:
+                if error.code in DELETED:
+                    return False
+                raise
+
         return not await repeated(begin)
 
     def _return_late(self) -> None:

@@ -7,6 +7,7 @@
   They are THROTTLING_QUOTA_EXCEEDED, and the client sends them again.
 * Calls that store count for the client's quota to produce, those that read or cancel for its quota to consume.
   The jobs that a call loads count, too. Acknowledgements are free.
+* Above the quota to consume, those calls do not begin. Otherwise they could use it all, and LockJobs would get nothing.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.queue_calls import LOADING, run
 from redbroker.engine.log.log import values
-from redbroker.jobs.call_format import CALLS_MAX, JSON_BYTES_MAX
+from redbroker.jobs.call_format import CALLS_MAX, CONSUMING, JSON_BYTES_MAX
 from redbroker.security.quotas import CONSUMER_BYTES, REQUEST_TIME
 from redbroker.security.rights import ERRORS, Right
 
@@ -57,8 +58,6 @@ API = api(
 )  # fmt: skip
 Result = API.response.struct("results")
 
-POLLS = ("read", "find")
-"""Above the quota, they get nothing, as LockJobs. Otherwise they could use it all, and the jobs would never run."""
 FEW = ("read", "acknowledge", "copied")
 FEW_AT_ONCE, RESPONSE_BYTES, TURNS_S = 8, 4 << 20, 0.1
 
@@ -70,13 +69,13 @@ async def call_queues(request: Any, ctx: RequestContext) -> Any:
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"A request can have at most {limits}.")
     turns = dict.fromkeys(LOADING, asyncio.Semaphore(1)) | dict.fromkeys(FEW, asyncio.Semaphore(FEW_AT_ONCE))
     quotas, nbytes, end_s = ctx.broker.quotas, 0, math.inf
-    polls_wait = any(each.call in POLLS for each in request.calls) and quotas.exceeded(CONSUMER_BYTES, ctx)
+    is_over_quota = any(each.call in CONSUMING for each in request.calls) and quotas.exceeded(CONSUMER_BYTES, ctx)
 
     async def result(call: Any) -> Any:
         nonlocal nbytes, end_s
         async with turns.get(call.call) or nullcontext():
             if call.call in turns:
-                if nbytes > RESPONSE_BYTES or monotonic() > end_s or (polls_wait and call.call in POLLS):
+                if nbytes > RESPONSE_BYTES or monotonic() > end_s or (is_over_quota and call.call in CONSUMING):
                     return Result(ErrorCode.THROTTLING_QUOTA_EXCEEDED)
                 end_s = min(end_s, monotonic() + TURNS_S)
             timed = Timed(running := run(call, ctx))  # dispatch measures only the task of the request

@@ -162,7 +162,7 @@ async def run(call: Any, ctx: RequestContext) -> bytes:
             return await result_of(call, topics(), ctx)
     kind = "member" if rights is MEMBER else "call"  # senders must not hold up the jobs that run
     kind, at_once = (name, LOADING_AT_ONCE) if name in LOADING else (kind, CALLS_MAX)
-    async with turn(kind, PRODUCER_BYTES if name in STORING else CONSUMER_BYTES, ctx, at_once):
+    async with turn(kind, PRODUCER_BYTES if name in STORING else CONSUMER_BYTES, ctx, at_once, waits=False):
         count_load(len(queue) + len(call.arguments) + len(call.data or b""))
         return await result_of(call, topics(), ctx)
 

@@ -12,6 +12,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.quotas import overdrawn
 from redbroker.engine.loads import counting_loads
 from redbroker.security.quota_rates import PAUSE_S_MAX
+from redbroker.security.quotas import CONSUMER_BYTES
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
@@ -52,9 +53,20 @@ def semaphore_of(kind: str, ctx: RequestContext, at_once: int) -> asyncio.Semaph
 
 
 @asynccontextmanager
-async def turn(kind: str, quota: str, ctx: RequestContext, at_once: int = AT_ONCE) -> AsyncIterator[None]:
-    """Wait until few others of its kind run, and pay for what the block loads."""
+async def turn(
+    kind: str, quota: str, ctx: RequestContext, at_once: int = AT_ONCE, *, waits: bool = True
+) -> AsyncIterator[None]:
+    """Wait until few others of its kind run, and pay for what the block loads.
+
+    `waits`: above the quota to consume, it first pauses as consumers do. Otherwise it could use all of their quota.
+    """
     end_s = monotonic() + TURN_S
     async with semaphore_of(kind, ctx, at_once):
+        while waits and quota == CONSUMER_BYTES and ctx.broker.quotas.exceeded(quota, ctx):
+            if monotonic() + (pause_s := ctx.throttle_ms / 1000) > end_s:
+                message = f"The quota {quota} is exceeded. Retry later, or increase the quota."
+                raise KafkaError(ErrorCode.THROTTLING_QUOTA_EXCEEDED, message)
+            ctx.throttle_ms = 0
+            await asyncio.sleep(pause_s)
         with _paying(quota, ctx, end_s):
             yield

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic_core import to_json
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.jobs.call_format import CALLS_MAX, format_of
+from redbroker.jobs.call_format import CALLS_MAX, CONSUMING, format_of
 from redbroker.remote.brokers import checked, is_lost
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from redbroker.remote.target import Address
     from redbroker.remote.topics import RemoteTopics
 
-LANES = {"acknowledge": "job locks", "copied": "job locks", "read": "job polls", "find": "job polls"}
+LANES = {"acknowledge": "job locks", "copied": "job locks"} | dict.fromkeys(CONSUMING, "job polls")
 """A quota pauses a whole connection."""
 FULL_BYTES = 1 << 19
 

@@ -419,3 +419,11 @@ async def test_no_team_pays_for_the_state_of_another_one(worker: DirectWorker, s
         await bank.limit(quota, 10_000)
     for call, queue in (("read", ""), *((each, "bank.jobs") for each in ("read", "begin", "note", "cancel", "end"))):
         assert not isinstance(await bank.call(call, queue=queue), ErrorCode) and not bank.throttle_ms, call
+
+
+async def test_reports_and_cancels_leave_the_quota_for_jobs(shop: Team) -> None:
+    await shop.call("schedule", data=a_batch(bytes(20_000)))
+    await shop.limit("consumer_byte_rate", 1_000)
+    first, second = [await shop.worker.send(report.API, 0, report="queue", name="shop.jobs") for _ in "12"]
+    assert not first.error_code and 15_000 < second.throttle_time_ms <= first.throttle_time_ms < 30_000
+    assert second.error_code == await shop.call("cancel") == ErrorCode.THROTTLING_QUOTA_EXCEEDED

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 from pathlib import Path
+from types import SimpleNamespace
+from uuid import uuid4
 
 import pytest
 
@@ -14,6 +16,7 @@ from redbroker.app.jobs.stores import store_of
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.shares.shares import ShareLimits
 from redbroker.remote.log import RemoteLog
+from redbroker.remote.queues.calls import QueueCalls
 from redbroker.remote.queues.store import next_poll
 from tests.app.jobs.test_runner import Service
 from tests.support.remote_engines import redirect
@@ -164,3 +167,21 @@ async def test_a_job_with_a_huge_id_runs_like_others(valkey: Server, monkeypatch
         await service.queue.sender.store("numbers", b"7", None, [("job-unique", b"x"), ("job-id", b"\1" * 750_000)])
         await until(lambda: service.ended)
     assert service.began == [(7, 1)]
+
+
+@pytest.mark.virtual_time
+async def test_a_locked_job_of_a_deleted_topic_ends(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    redirect(monkeypatch, valkey, None)
+    service, call, asked = Service(valkey.url), QueueCalls.call, []
+
+    async def after_deletion(calls, queue, name, arguments):
+        if name == "begin_unique":
+            asked.append(name)
+            arguments["topic"] = SimpleNamespace(id=uuid4())
+        return await call(calls, queue, name, arguments)
+
+    monkeypatch.setattr(QueueCalls, "call", after_deletion)
+    async with service.app:
+        await service.queue.send(7, unique="x")
+        await until(lambda: asked and not service.health["running"])
+    assert (len(asked), service.began) == (1, [])
