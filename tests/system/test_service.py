@@ -75,5 +75,5 @@ def test_all_clients_lose_nothing_in_failovers(tmp_path: Path) -> None:
     rounds = (["failover-with-loss"], ["kill-master"], ["failover", "flush-scripts"])
     plan = Plan(service=True, rounds=rounds, rate=10, held_s=(0.3, 1.0), between_s=1.0, clients=LOADS["all"])
     outcome = run(plan, tmp_path / "history.jsonl")
-    assert outcome.valid, outcome.verdict.findings
+    assert outcome.valid, (outcome.verdict.fatal(), outcome.verdict.findings)
     assert outcome.verdict.counts["faults"] >= 3
