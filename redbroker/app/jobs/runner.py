@@ -362,6 +362,7 @@ class QueueRunner(Runner):
                 return await self._store.begin_unique(*partition, record.offset, id, unique)
             except KafkaError as error:
                 if error.code in DELETED:
+                    job.abandon()
                     return False
                 raise
 
