@@ -108,7 +108,6 @@ def markdown() -> str:
     growth = {name: Newest(run, found) for run in runs for name, found in growth_rows(run["measures"]).items()}
     far = newest_distance(runs)
     rows = [*kafka.items(), *far.items(), *others.items(), *growth.items()]
-    used = {found.run["date"]: found.run for _, found in rows}
     return "\n".join(
         [
             "| measure | Apache Kafka | RedBroker | better by | Kafka's CPU time ÷ RedBroker's |",
@@ -127,7 +126,7 @@ def markdown() -> str:
             "",
             "| measured | rows | machine |",
             "|---|---|---|",
-            *(machine(run, rows) for _, run in sorted(used.items(), reverse=True)),
+            *machines(rows),
         ]
     )
 
@@ -207,14 +206,14 @@ def times(ratio: float) -> str:
     return f"**{text}**" if ratio >= CLEAR else text
 
 
-def machine(run: Run, rows: list[tuple[str, Newest]]) -> str:
-    """A row: the date, the measures, the machine and the versions of a run."""
-    titles = BESIDE_KAFKA | OTHERS | dict.fromkeys(ROWS, "growth")
-    groups = {titles.get(name, "with 1 ms").partition(":")[0] for name, found in rows if found.run is run}
-    text = "beside Kafka" if groups & set(BESIDE_KAFKA.values()) else ", ".join(sorted(groups))
-    about, rounds = run["machine"], run["rounds"]
-    versions = ", ".join(sorted({*about["servers"].values()} | {f"Python {about['python']}"}))
-    return (
-        f"| {run['date'][:10]}, {rounds} {'round' if rounds == 1 else 'rounds'} | {text}"
-        f" | {about['cpu']}, {about['cores']} cores, {about['memory_gb']} GB; {versions} |"
-    )
+def machines(rows: list[tuple[str, Newest]]) -> list[str]:
+    """A row for each day and machine, with the measures and the versions."""
+    titles = dict.fromkeys(BESIDE_KAFKA, "beside Kafka") | OTHERS | dict.fromkeys(ROWS, "growth")
+    found = dict[tuple[str, str], set[str]]()
+    for name, (run, _) in rows:
+        about, rounds = run["machine"], run["rounds"]
+        versions = ", ".join(sorted({*about["servers"].values()} | {f"Python {about['python']}"}))
+        when = f"{run['date'][:10]}, {rounds} {'round' if rounds == 1 else 'rounds'}"
+        where = f"{about['cpu']}, {about['cores']} cores, {about['memory_gb']} GB; {versions}"
+        found.setdefault((when, where), set()).add(titles.get(name, "with 1 ms").partition(":")[0])
+    return [f"| {when} | {', '.join(sorted(found[when, where]))} | {where} |" for when, where in sorted(found)[::-1]]
