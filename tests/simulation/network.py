@@ -54,6 +54,7 @@ class Network:
         self.troubles: defaultdict[str, Trouble] = defaultdict(Trouble)
         self.is_down = False
         self.trace: list[str] | None = None
+        self.on_acquire: Callable[[Process, bytes, list[Any]], None] = lambda *_: None
         self.digest, self.commands = hashlib.sha256(), 0
         self.redis.on_acked = lambda: [self.server.call_soon(each.serve) for each in self.links]
 
@@ -71,6 +72,8 @@ class Network:
         """Redis has run a command."""
         self.commands += 1
         self.digest.update(b"%a %b" % (process.time(), b" ".join(words[:4])))
+        if words[0] == b"EVALSHA" and SCRIPTS.get(words[1]) == b"acquire" and isinstance(reply, list):
+            self.on_acquire(process, words[3], reply[4:])
         if self.trace is not None:
             command = b" ".join(SCRIPTS.get(each, each[:200]) for each in words)
             self.trace.append(f"{process.time():.5f} {process.name} {command!r:.1500} -> {reply!r:.500}\n")

@@ -85,6 +85,13 @@ class World(logging.Handler):
         self._numbers = Counter[str]()
         self.wall_s = WALL_S
         self.main = self.process("main")
+        self.network.on_acquire = self._note_locks
+
+    def _note_locks(self, process: Process, key: bytes, ranges: list[list]) -> None:
+        log = key.decode().partition("{")[2].partition("}")[0]
+        for first, last, attempts, _, owner in ranges:
+            if attempts > 1 and owner.startswith(b"="):
+                Lines(self, process.name).add("lock", "info", log=log, first=first, last=last, attempts=attempts)
 
     def process(self, name: str) -> Process:
         """A new process, with the right time."""

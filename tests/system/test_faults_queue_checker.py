@@ -423,3 +423,10 @@ def test_a_flush_excuses_a_refusal_only_at_once_behind_a_service(service: bool, 
     refused = [op("run", "ok", service=service), acquired("ann", 21), *said("accept", "ann", 22, answer="fail")]
     found = check([*OPEN, *in_order(fault("flush-scripts", flushed, flushed), refused, final())]).fatal()
     assert ("refused-job" in found) == fatal
+
+
+@pytest.mark.parametrize(("by", "at", "is_valid"), [("ann", 12, True), ("ben", 12, False), ("ann", 14, False)])
+def test_a_member_can_accept_a_job_that_redis_has_locked_for_it_again(by: str, at: float, is_valid: bool) -> None:
+    released = [acquired("ann", 1), acquired("ben", 10, attempts=2), *said("release", "ben", 11, attempts=2)]
+    locked = op("lock", "info", by, at, first=0, last=0, attempts=3)
+    assert check([*OPEN, *in_order(released, locked, said("accept", "ann", 13), final())]).valid == is_valid

@@ -17,6 +17,7 @@ Redis confirms acknowledgements, but not locks, to all copies: a failover can lo
 members with Kafka's protocol if their worker disappears: then their locks end at once.
 
 A member can get its own job again when the lock has ended. What it acknowledges first is then for both deliveries.
+If the reply with the second one is lost, only a `lock` line of the simulated Redis shows it.
 
 A late acknowledgement of a finished job can be confirmed without an effect. A worker does that, as Kafka does. The
 engine does it only if the job is also deleted, which a `delete` line must show. The job must never run again.
@@ -79,6 +80,8 @@ class Job:
     """What happened to one record. `accepts` has who accepted it, and when that was confirmed."""
 
     deliveries: list[Delivery] = field(default_factory=list)
+    locks: list[tuple[str, int, float]] = field(default_factory=list)
+    """For whom Redis has locked it again, for which attempt, and when."""
     value: str = ""
     accepts: list[tuple[str, float]] = field(default_factory=list)
     late: list[tuple[Delivery, str, float]] = field(default_factory=list)
@@ -153,6 +156,9 @@ class QueueChecker:
                 self._busy.add(op["by"])
             case "acquire", _:
                 self._acquired(op)
+            case "lock", _:
+                for offset in range(op["first"], op["last"] + 1):
+                    self._jobs[op["log"], offset].locks.append((op["by"], op["attempts"], op["at"]))
             case "acknowledge", _:
                 self._acknowledged(op)
             case "delete", _:
@@ -300,6 +306,7 @@ class QueueChecker:
         """`ends` has who finished the job, and until when."""
         for by, confirmed in ends:
             attempts = max(each.attempts for each in job.deliveries if each.by == by and each.began <= confirmed)
+            attempts = max([attempts, *(number for who, number, at in job.locks if who == by and at <= confirmed)])
             for each in job.deliveries:
                 if each.began > confirmed or (each.by != by and each.attempts > attempts):
                     lost = self._may_lose_locks(each.by, confirmed, each.at) or self._master_fails(each.at)
