@@ -7,7 +7,7 @@
   They are THROTTLING_QUOTA_EXCEEDED, and the client sends them again.
 * Calls that store count for the client's quota to produce, those that read or cancel for its quota to consume.
   The jobs that a call loads count, too. Acknowledgements are free.
-* Above the quota to consume, those calls do not begin. Otherwise they could use it all, and LockJobs would get nothing.
+* Above the quota to consume, no call begins that counts for it. Otherwise LockJobs could get nothing.
 """
 
 from __future__ import annotations
