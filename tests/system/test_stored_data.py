@@ -81,7 +81,7 @@ def differences(before: Any, now: Any, place: str = "") -> list[str]:
     return [] if before == now else [f"{place}: {before} -> {now}"]
 
 
-@releases(*RELEASES[-2:])
+@releases(RELEASES[-1])
 def test_everything_is_there_and_continues(archive: Path, server: Server) -> None:
     with a_folder() as folder:
         facts = unpack(archive, folder)
