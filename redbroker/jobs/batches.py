@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 HEADERS_MAX = 1_000
 """Of a job that a worker stores beside the log."""
-BYTES_MAX, ITEMS_MAX = 2 << 20, 250_000
+ITEMS_MAX = 250_000
+BYTES_MAX = 2 << 20
 """Twice as much as the largest batch of Kafka's clients, with their defaults."""
 
 

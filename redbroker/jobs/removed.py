@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 STAYING = "%s:%d: the states of removed jobs stay until they expire: %s"
-READ_BYTES = 1 << 18
-DELETED_MAX, DELETED_BYTES = 2_000, 64 << 20
+READ_BYTES, DELETED_BYTES = 1 << 18, 64 << 20
+DELETED_MAX = 2_000
 """Of so many jobs in a topic, the results end when it is deleted: that must be fast, however many there are."""
 
 

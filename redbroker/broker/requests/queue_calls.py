@@ -21,7 +21,7 @@ from redbroker.engine.loads import count_load
 from redbroker.engine.metadata.configs import queue_of
 from redbroker.engine.metadata.topic import NAME_LENGTH_MAX, Topic
 from redbroker.engine.shares.results import digest, second_id
-from redbroker.jobs.call_format import CALLS_MAX, format_of
+from redbroker.jobs.call_format import CALLS_MAX, CONSUMING, format_of
 from redbroker.jobs.changes import QueueChanges
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import level_names, state_id
@@ -42,7 +42,6 @@ RIGHTS: dict[str, Sequence[Right]] = {
     **dict.fromkeys(("cancel", "cancel_unique", "send_due", "begin_unique", "begin", "note", "end"), MEMBER),
     **dict.fromkeys(("acknowledge", "copied", "report"), MEMBER),
 }
-STORING = frozenset({"add", "register", "schedule", "send_due", "begin_unique", "begin", "note", "end", "report"})
 LOADING, LOADING_AT_ONCE = ("schedule", "scheduled", "send_due", "find", "cancel", "cancel_unique"), 8
 """These load whole jobs."""
 FREE = frozenset({"create", "acknowledge", "copied"})
@@ -162,7 +161,7 @@ async def run(call: Any, ctx: RequestContext) -> bytes:
             return await result_of(call, topics(), ctx)
     kind = "member" if rights is MEMBER else "call"  # senders must not hold up the jobs that run
     kind, at_once = (name, LOADING_AT_ONCE) if name in LOADING else (kind, CALLS_MAX)
-    async with turn(kind, PRODUCER_BYTES if name in STORING else CONSUMER_BYTES, ctx, at_once, waits=False):
+    async with turn(kind, CONSUMER_BYTES if name in CONSUMING else PRODUCER_BYTES, ctx, at_once, waits=False):
         count_load(len(queue) + len(call.arguments) + len(call.data or b""))
         return await result_of(call, topics(), ctx)
 

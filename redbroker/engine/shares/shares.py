@@ -40,7 +40,8 @@ EXHAUSTED, REJECTED = b"!1", b"!2"
 NEW_GROUP = -1
 AT_ONCE = 100
 """Partitions that are changed at the same time."""
-HELD_MAX, HELD_AT_ONCE = 200_000, 2_000
+HELD_AT_ONCE = 2_000
+HELD_MAX = 200_000
 """More ranges than a partition can have in flight."""
 TOGETHER_MAX = 500
 """Acknowledgements in one script, so that it does not block Redis for long."""
