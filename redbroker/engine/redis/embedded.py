@@ -147,7 +147,7 @@ class EmbeddedServer:
             if resident > 2 * used + MEMORY_BYTES_FREE and time.monotonic() >= self._next_flush_s:
                 self._next_flush_s = time.monotonic() + RETRY_S
                 await connection.ask(("SCRIPT", "FLUSH", "SYNC"))
-            if file <= 2 * data + FILE_BYTES_FREE:
+            if file <= 2 * data + FILE_BYTES_FREE or info.get("aof_rewrite_in_progress") == "1":
                 return CHECK_S
             await connection.ask(("BGREWRITEAOF",))  # an error if another process was first
             return CHECK_S if info.get("aof_last_bgrewrite_status") == "ok" else RETRY_S
