@@ -349,15 +349,16 @@ async def test_nothing_lives_on_after_sigkill(valkey: Server, killed: str) -> No
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 async def test_a_signal_to_the_process_group_lets_jobs_finish(valkey: Server, number: int) -> None:
     async with service(valkey, "finish") as s:
-        os.killpg(s.process.pid, number)
-        for pid in s.pids[:2]:  # as systemd does
-            os.kill(pid, number)
         async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{s.port}", trust_env=False) as probes:
 
-            async def is_stopping() -> bool:
-                return (await probes.get("/readyz")).text == "stopping\n"
+            async def says(state: str) -> bool:
+                return (await probes.get("/readyz")).text == f"{state}\n"
 
-            await until(is_stopping)
+            await until(lambda: says("ready"))
+            os.killpg(s.process.pid, number)
+            for pid in s.pids[:2]:  # as systemd does
+                os.kill(pid, number)
+            await until(lambda: says("stopping"))
         output, errors = await s.process.communicate(b"\n")
         assert output == b"\nfinished 0\n"
         assert b"Traceback" not in errors
