@@ -128,6 +128,26 @@ async def test_sentinel_failover_under_load_loses_nothing_with_two_of_three_copi
     assert verdict.fatal() == {}
 
 
+def test_a_master_that_returns_during_its_failover_acknowledges_nothing(tmp_path: Path) -> None:
+    """One replica still follows it. The promoted one has left if the cut fell between their acknowledgements."""
+
+    def faults(nemesis: Nemesis, plan: Plan) -> None:
+        for _ in range(6):
+            old = nemesis.master()
+            nemesis.round(["isolate-master"])
+            if nemesis.skipped:
+                pytest.skip(nemesis.skipped["isolate-master"])
+            time.sleep(plan.between_s)
+            if nemesis.master() is not old:
+                old.command("REPLICAOF", "127.0.0.1", nemesis.master().port)
+            nemesis.world.heal()
+            time.sleep(plan.between_s)
+
+    clients = ("engine-writes", "engine-writes", "sdk-writes", "sdk-reads")
+    plan = Plan(spare=True, sentinel=True, held_s=(2.15, 2.25), quiet_s=2, workers=1, clients=clients)
+    assert run(plan, tmp_path / "history.jsonl", faults).verdict.fatal() == {}
+
+
 @pytest.mark.parametrize(
     ("min_insync", "holder_fails", "lost"), [(2, True, 20), (2, False, 0), (None, True, 0)],
     ids=["two copies fail", "the replica with the records is reachable", "all copies are required"],

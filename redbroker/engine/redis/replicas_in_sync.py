@@ -9,7 +9,8 @@ writes. So a replica that has not acknowledged is asked what it is, before write
     a master                            a failover has begun; if none follows, it leaves after `PROMOTED_S`
 
 It joins again when a write finds that it has caught up, or a later topology lists it. Redis does not know this set, and
-can promote a replica that has left.
+can promote a replica that has left. So it is asked again if the others have acknowledged nothing new for `SLOW_S`: the
+master may have been isolated meanwhile, and they still follow it for a moment when it is back.
 """
 
 from __future__ import annotations
@@ -41,6 +42,8 @@ class ReplicasInSync:
         self._access, self._refresh = access, refresh
         self._missing: set[Names] = set()
         self._left: dict[Names, tuple[Address, float]] = {}  # with the time when it left
+        self._promoted: set[Names] = set()  # those of them that were masters then
+        self._newest, self._newest_s = 0, 0.0  # the highest acknowledged offset; when it rose, or a replica left
         self._mark, self._marked_s = 0, -math.inf  # an offset that a replica had lately, and when
         self._loop = asyncio.get_running_loop()
 
@@ -50,7 +53,10 @@ class ReplicasInSync:
         One that seems to load joins, too: it may be in sync before the next read. If it is not, it leaves again.
         """
         now = self._loop.time()
-        self._left = {names: left for names, left in self._left.items() if now - left[1] < REJOIN_SILENT_S}
+        for names in self._left.keys() - self.members.keys():
+            if now - self._left[names][1] >= REJOIN_SILENT_S:
+                del self._left[names]
+        self._promoted.intersection_update(self._left)
         running = set()
         for each in replicas:
             if each.address is None:
@@ -59,6 +65,7 @@ class ReplicasInSync:
             is_back = not (each.unverified or each.loading)
             if each.names not in self._left or (is_back and now - self._left[each.names][1] >= REJOIN_S):
                 self.members[each.names] = each.address
+                self._left.pop(each.names, None)
         self._ask(self.members.keys() - running)
 
     def add_caught_up(self, clients: Sequence[Sequence[bytes]]) -> None:
@@ -75,9 +82,19 @@ class ReplicasInSync:
 
     def have_acked(self, clients: Sequence[Sequence[bytes]], count: int) -> bool:
         """Whether WAIT has counted all members (see `count_acked`). The others are asked."""
+        if self._left:
+            self._add_after_a_pause(max((int(offset) for _, _, offset in clients), default=0))
         self._missing = {names for names in self.members if not count_acked(clients, count, (names,))}
         self._ask(self._missing)
         return not self._missing
+
+    def _add_after_a_pause(self, newest: int) -> None:
+        if newest == self._newest:
+            return
+        now = self._loop.time()
+        if now - self._newest_s > SLOW_S:
+            self.members |= {names: self._left[names][0] for names in self._left.keys() - self._promoted}
+        self._newest, self._newest_s = newest, now
 
     def _ask(self, missing: set[Names]) -> None:
         self._missing |= missing
@@ -85,22 +102,27 @@ class ReplicasInSync:
             self.asking[names] = self._loop.create_task(self._remove_later(names))
 
     async def _remove_later(self, names: Names) -> None:
-        began_s = self._loop.time()
+        began_s, limit_s = self._loop.time(), 0.0
         while names in self._missing:
-            limit_s = await self._limit_s(self.members[names])
+            limit_s = await self._limit_s(self.members[names], limit_s)
             if names in self._missing and self._loop.time() - began_s >= limit_s:
-                self._left[names], self._marked_s = (self.members.pop(names), self._loop.time()), -math.inf
+                self._newest_s, self._marked_s = self._loop.time(), -math.inf
+                self._left.setdefault(names, (self.members.pop(names), self._newest_s))
+                if limit_s > SLOW_S:
+                    self._promoted.add(names)
                 self._missing.remove(names)
                 break
             self._refresh()
             await asyncio.sleep(ASK_S)
         del self.asking[names]
 
-    async def _limit_s(self, address: Address) -> float:
+    async def _limit_s(self, address: Address, before_s: float) -> float:
         try:
             info = await read_info(address, self._access, "replication", CLIENT_TIMEOUT_S)
-        except (TimeoutError, KafkaError):  # it is busy, or rejects this user, and may be anything
-            return SLOW_S
+        except ConnectionRefusedError:
+            return 0.0
+        except (TimeoutError, ConnectionError, KafkaError):  # it is busy, is being promoted, or rejects this user
+            return max(SLOW_S, before_s)
         except OSError:
             return 0.0
         if info.get("role") == "master":

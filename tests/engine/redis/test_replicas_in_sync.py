@@ -98,6 +98,18 @@ async def test_a_promoted_replica_does_not_leave_because_one_reply_is_late(monke
                 assert await put(engine, timeout_ms=900) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
 
 
+async def test_a_replica_that_has_left_may_be_promoted_while_nothing_is_written() -> None:
+    """The master was isolated meanwhile. When it is back, the third copy still follows it for a moment."""
+    with a_master(2) as (master, promoted, _):
+        async with Engine.open(Settings(storage_url=master.url, min_insync_replicas=2)) as engine:
+            await accepted(engine)
+            promoted.command("REPLICAOF", "127.0.0.1", free_port())
+            await accepted(engine)
+            promoted.command("REPLICAOF", "NO", "ONE")
+            await asyncio.sleep(1.1)
+            assert await put(engine, timeout_ms=700) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
+
+
 @pytest.mark.long
 async def test_a_replica_that_hangs_leaves_and_is_waited_for_when_it_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replicas_in_sync, "REJOIN_S", 0.0)
@@ -136,6 +148,15 @@ async def test_a_replica_that_is_back_is_waited_for_at_once(monkeypatch: pytest.
             assert await put(engine, timeout_ms=900) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
 
 
+async def with_one_that_has_left() -> replicas_in_sync.ReplicasInSync:
+    in_sync = replicas_in_sync.ReplicasInSync(None, list)
+    in_sync.listed([Replica(Address("b", 1), ((b"b", b"1"),))])
+    in_sync.listed([])
+    await asyncio.gather(*in_sync.asking.values())
+    assert not in_sync.members
+    return in_sync
+
+
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(
     ("every_ms", "behind_ms", "joins"), [(1, 30, True), (700, 30, True), (10, 2_000, False), (3_000, 2_000, False)]
@@ -144,12 +165,37 @@ async def test_a_replica_joins_again_unless_it_is_a_second_late(
     monkeypatch: pytest.MonkeyPatch, every_ms: int, behind_ms: int, joins: bool
 ) -> None:
     monkeypatch.setattr(replicas_in_sync, "read_info", AsyncMock(side_effect=OSError))
-    in_sync = replicas_in_sync.ReplicasInSync(None, list)
-    in_sync.listed([Replica(Address("b", 1), ((b"b", b"1"),))])
-    in_sync.listed([])
-    await asyncio.gather(*in_sync.asking.values())
-    assert not in_sync.members
+    in_sync = await with_one_that_has_left()
     for at in range(10_000, 10_000 + 500 * every_ms, every_ms):  # one byte per millisecond
         in_sync.add_caught_up([(b"a", b"1", b"%d" % at), (b"b", b"1", b"%d" % (at - behind_ms))])
         await asyncio.sleep(every_ms / 1000)
     assert bool(in_sync.members) == joins
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("error", [ConnectionError(), TimeoutError()], ids=repr)
+async def test_a_lost_reply_does_not_end_the_wait_for_a_promoted_replica(
+    monkeypatch: pytest.MonkeyPatch, error: OSError
+) -> None:
+    """Sentinel closes all connections of the replica that it promotes."""
+    monkeypatch.setattr(replicas_in_sync, "read_info", AsyncMock(side_effect=[error, {"role": "master"}] * 100))
+    began = asyncio.get_running_loop().time()
+    await with_one_that_has_left()
+    assert asyncio.get_running_loop().time() - began >= replicas_in_sync.PROMOTED_S
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("answer", "every_s", "delayed"), [(TimeoutError, 0.5, 0), (TimeoutError, 10, 5), ({"role": "master"}, 10, 0)]
+)
+async def test_a_replica_that_stays_away_delays_only_rare_writes_and_only_for_a_minute(
+    monkeypatch: pytest.MonkeyPatch, answer: object, every_s: float, delayed: int
+) -> None:
+    monkeypatch.setattr(replicas_in_sync, "read_info", AsyncMock(side_effect=[answer] * 1_000))
+    in_sync, waited = await with_one_that_has_left(), []
+    for offset in range(1, 50):
+        await asyncio.sleep(every_s)
+        in_sync.listed([])
+        waited.append(not in_sync.have_acked([(b"a", b"1", b"%d" % offset)], 1))
+        await asyncio.gather(*in_sync.asking.values())
+    assert waited == [True] * delayed + [False] * (49 - delayed)
