@@ -101,6 +101,10 @@ class Node:
         self.pipeline.retire()
         self.acked.retire()
 
+    def has_ended(self) -> bool:
+        """Whether it has no connection, and will not connect again."""
+        return all(each.retired and each.connection is None for each in (self.pipeline, self.acked))
+
     def was_replaced(self, topology: Topology) -> bool:
         """Whether a connection leads to a former master, although new ones to the same address do not."""
         connections = (self.pipeline.connection, self.acked.connection)
@@ -133,6 +137,7 @@ class RedisStorage:
         """Whether no user may run CONFIG SET. That is the sign of a managed service."""
         self._loop = asyncio.get_running_loop()
         self._nodes: dict[Address, Node] = {}
+        self._to_close: list[Node] = []  # also former masters: they stay connected until their last reply
         self._owners: list[Node] = []  # by slot
         self._slots: dict[str, int] = {}  # computed from `_owners`; empty after they have changed
         self._refreshed_owners: list[Node] = []  # at the last refresh; MOVED changes `_owners` in between
@@ -161,8 +166,12 @@ class RedisStorage:
         storage = cls(settings, target, topology)
         connecting = [node.pipeline.connect() for node in storage._nodes.values()]
         needed = storage._nodes[storage.master_of(MetaKeys(settings.key_prefix).topics)].pipeline.connect()
-        await asyncio.wait([needed], timeout=settings.storage_timeout_ms / 1000)
-        await asyncio.wait(connecting, timeout=OTHER_MASTERS_S)
+        try:
+            await asyncio.wait([needed], timeout=settings.storage_timeout_ms / 1000)
+            await asyncio.wait(connecting, timeout=OTHER_MASTERS_S)
+        except asyncio.CancelledError:
+            await storage.close()
+            raise
         probed, storage._probing = [each.first_replies[-1] for _, each in storage.connections()], False
         if problem := next((each for each in probed if each and isinstance(each, bytes)), None):
             storage.service, storage.unnamed_reason = Service(problem.decode()), "the service hides its replicas"
@@ -527,6 +536,7 @@ class RedisStorage:
         node = self._nodes.get(address)
         if node is None:
             node = self._nodes[address] = Node(self, address)
+            self._to_close.append(node)
             if self.unnamed_reason:
                 node.acked.count_connections()
             node.pipeline.connect()
@@ -542,6 +552,7 @@ class RedisStorage:
         for callback in self._on_refresh:
             callback(topology)
         count = SLOTS if self.cluster else 1
+        self._to_close = [node for node in self._to_close if not node.has_ended()]
         former = [node for node in self._nodes.values() if node.was_replaced(topology)]
         for node in former:
             log.info("%s leads to another server now, probably after a failover.", node.address)
@@ -585,7 +596,7 @@ class RedisStorage:
             for route in routes:
                 if isinstance(route, RetryQueue):
                     route.close()
-        for node in [*self._nodes.values()]:
+        for node in self._to_close:  # not a copy: a redirect can add a node meanwhile
             await node.close()
 
 
