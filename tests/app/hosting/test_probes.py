@@ -106,6 +106,20 @@ def test_an_app_is_alive_while_it_waits_for_redis_and_while_it_drains() -> None:
             assert service.get("/healthz")[0] == 503
 
 
+def test_an_app_is_stopping_also_if_the_signal_comes_before_it_was_seen_to_run(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(state, "STARTING_LOOK_S", 600)
+    monkeypatch.setattr(state, "LATE_S", 600)
+    service = Service(valkey.url)
+    service.orders.blocking.send("wait")
+    with service.running():
+        assert service.began.wait(30)
+        service.wait_for("starting")
+        service.stop()
+        service.wait_for("stopping")
+
+
 def test_what_an_app_sends_before_it_runs_does_not_count_as_its_start() -> None:
     with Server() as redis:
         service = Service(redis.url)

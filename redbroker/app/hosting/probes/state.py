@@ -28,7 +28,7 @@ class Watch:
     """Watches an app within `with`, in its event loop. `health`: the last result of `app.health()`."""
 
     def __init__(self, app: Host) -> None:
-        self._app = app
+        self._app, self._earlier = app, app.instance
         session_ms = app.config.session_timeout_ms or app.connection.settings.group_consumer_session_timeout_ms
         self._session_s = session_ms / 1000  # then the groups have removed this process
         self._looked_s = self._replied_s = time.monotonic()
@@ -46,7 +46,10 @@ class Watch:
     def state(self) -> State:
         """The state now."""
         blocked_s = time.monotonic() - self._looked_s
-        if self._has_started and not self._app.instance.is_running:
+        instance = self._app.instance
+        # The end can come before a look has seen the start. The instance of an earlier run has ended, too.
+        has_ended = instance is not self._earlier and instance.supervisor.ended.is_set()
+        if (self._has_started or has_ended) and not instance.is_running:
             return State("stopping")
         if blocked_s > LATE_S:
             return State("blocked", is_alive=blocked_s < self._session_s)
