@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ from redbroker.client.clock import ManualClock
 from redbroker.console import history
 from redbroker.console.history import History, Series
 from redbroker.engine.groups.offsets import Commit
-from tests.support.console import Site
+from tests.support.console import Site, running_console
 from tests.support.servers import Server, wait_until
 from tests.support.storages import impatient
 
@@ -109,3 +110,34 @@ def test_the_console_samples_by_itself_and_charts_get_columns(site: Site) -> Non
     wait_until(lambda: newest() and newest()[0] is not None, 15)
     assert newest() == [0, 0]
     assert len(site.get("/charts/traffic", params={"topic": "orders"}).json()) == 2
+
+
+def test_after_a_test_has_stored_something_no_page_shows_a_sample_that_began_before(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Such a sample can have the new lag and the old topics."""
+    has_topics, is_filled, read_lags = threading.Event(), threading.Event(), History._read_lags
+
+    async def read_late(self: History) -> object:
+        has_topics.set()
+        await asyncio.to_thread(is_filled.wait, 30)
+        return await read_lags(self)
+
+    async def create(connection: Connection) -> None:
+        await connection.engine.topics.create("orders", 1)
+
+    async def fill(connection: Connection) -> None:
+        await connection.engine.topics.create("payments", 1)
+        async with Producer(connection) as producer:
+            await asyncio.gather(*(producer.send("orders", b"x") for _ in range(20)))
+        await connection.engine.offsets.commit("billing", [Commit("orders", 0, 4)])
+        is_filled.set()
+
+    monkeypatch.setattr(History, "_read_lags", read_late)
+    Site("", valkey.url).run(create)
+    with running_console(valkey.url) as site:
+        assert has_topics.wait(30)
+        site.run(fill)
+        page = site.get("/topics").text
+    assert 'title="16 messages"' in page
+    assert 'href="/topics/payments"' in page

@@ -11,18 +11,42 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar
+from unittest import mock
 
 import httpx
 
 from redbroker import Connection
 from redbroker.console.access import visitor_headers
-from redbroker.console.hosting.serving import serve
+from redbroker.console.history import History
+from redbroker.console.hosting import serving
 from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
 from redbroker.settings.config import Settings
 
 T = TypeVar("T")
 QUICK: dict[str, Any] = {"timeout": 20, "verify": False}
 """By default, httpx loads all certificates for each request, which takes 80 ms."""
+HISTORIES: dict[asyncio.AbstractEventLoop, History] = {}
+"""That of each console that has opened its storage, by its event loop."""
+
+
+class KnownHistory(History):
+    """Is in `HISTORIES` while it runs."""
+
+    async def run(self) -> None:
+        loop = asyncio.get_running_loop()
+        HISTORIES[loop] = self
+        try:
+            await super().run()
+        finally:
+            del HISTORIES[loop]
+
+
+async def sample_again() -> None:
+    """In the event loop of a console: replace its sample by one that begins after this call."""
+    if history := HISTORIES.get(asyncio.get_running_loop()):  # otherwise the first one is still to come
+        if history._sampling is not None:
+            await history._sampling
+        await history._sample_task()
 
 
 @dataclass
@@ -31,6 +55,7 @@ class Site:
 
     url: str
     storage: str
+    loop: asyncio.AbstractEventLoop | None = None
 
     def get(self, path: str, **options: Any) -> httpx.Response:
         """Return the response to a request."""
@@ -47,14 +72,20 @@ class Site:
         return " ".join(re.sub(r"<[^>]+>", " ", response.text).split())
 
     def run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
-        """Use the same storage with the SDK."""
+        """Use the same storage with the SDK.
+
+        Afterwards, the console's sample has all of the work. One that it took meanwhile could have any part of it.
+        """
 
         async def connected() -> T:
             async with Connection(self.storage) as connection:
                 return await work(connection)
 
         with ThreadPoolExecutor(1) as thread:  # the thread of a test with a browser cannot run an event loop
-            return thread.submit(asyncio.run, connected()).result()
+            result = thread.submit(asyncio.run, connected()).result()
+        if self.loop is not None and self.loop.is_running():
+            asyncio.run_coroutine_threadsafe(sample_again(), self.loop).result(60)
+        return result
 
 
 @contextmanager
@@ -62,7 +93,7 @@ def running_console(storage: str, *, may_change: bool = True, secret: str = "", 
     """Run a console in a thread with an event loop of its own."""
     listener = socket.create_server(("127.0.0.1", 0))
     loop = asyncio.new_event_loop()
-    work = serve(listener, Settings(storage_url=storage, **settings), may_change=may_change, secret=secret)
+    work = serving.serve(listener, Settings(storage_url=storage, **settings), may_change=may_change, secret=secret)
     task = loop.create_task(work)
 
     def run() -> None:
@@ -79,9 +110,10 @@ def running_console(storage: str, *, may_change: bool = True, secret: str = "", 
             loop.close()
 
     thread = threading.Thread(target=run)
-    thread.start()
     try:
-        yield Site(f"http://127.0.0.1:{listener.getsockname()[1]}", storage)
+        with mock.patch.object(serving, "History", KnownHistory):
+            thread.start()
+            yield Site(f"http://127.0.0.1:{listener.getsockname()[1]}", storage, loop)
     finally:
         loop.call_soon_threadsafe(task.cancel)
         thread.join(20)
