@@ -103,6 +103,19 @@ class Scene:
         """Return how often each number was processed."""
         return Counter(number for each in self.members for _, _, number in each.records)
 
+    def history_of(self, numbers: set[int]) -> str:
+        """Return who processed these numbers, between all changes of assignments. Two offsets: it was stored twice."""
+        events: list[tuple[float, int, str]] = []
+        for place, each in enumerate(self.members):
+            events += [(at, place, f"has {partitions}") for at, partitions in each.assignment_history]
+            events += [
+                (at, place, f"number {number}, partition {partition}, offset {offset}")
+                for at, (partition, offset, number) in zip(each.times, each.records, strict=False)
+                if number in numbers
+            ]
+        lines = [f"{at:.3f} member {place}: {what}" for at, place, what in sorted(events)]
+        return "\n".join(lines + [f"member {place}: {each}" for place, each in enumerate(self.members)])
+
     def committed(self) -> list[int]:
         """Return the committed offsets by partition."""
         admin = AdminClient({"bootstrap.servers": self.cluster.bootstrap}, logger=QUIET)
@@ -141,7 +154,8 @@ class Scene:
         times = self.processed()
         assert set(times) == set(range(sent))
         doubtful = {number for each in self.members for number in each.doubtful}
-        assert {number for number, count in times.items() if count > 1} <= doubtful
+        repeated = {number for number, count in times.items() if count > 1}
+        assert repeated <= doubtful, f"processed twice:\n{self.history_of(repeated - doubtful)}"
         assert self.ends() == [len(range(partition, sent, PARTITIONS)) for partition in range(PARTITIONS)]
         for partition, (offset, end) in enumerate(zip(self.committed(), self.ends(), strict=True)):
             assert offset <= end  # a rebalance can reject the last commit, and no later record repeats it

@@ -43,6 +43,7 @@ class Member:
         self.assigned: list[int] = []
         self.assigned_at = 0.0
         self.assignments = 0
+        self.assignment_history: list[tuple[float, list[int]]] = []
         self.records: list[tuple[int, int, int]] = []
         self.times: list[float] = []
         self.rejected: list[str] = []
@@ -79,6 +80,7 @@ class Member:
             elif "assigned" in message:
                 self.assigned, self.assigned_at = message["assigned"], at
                 self.assignments += 1
+                self.assignment_history.append((at, self.assigned))
             elif "committed" in message:
                 ends = message["committed"]
                 self._uncommitted = [
