@@ -138,22 +138,27 @@ def polled(consumer: Consumer, wanted: int, within_s: float = 20.0) -> list[tupl
     return found
 
 
-@pytest.mark.real_time("measures a pause, and the master must hang before the client next asks the first worker")
+@pytest.mark.real_time("measures a pause")
 def test_partitions_of_healthy_masters_move_while_another_master_hangs(pair: Pair) -> None:
-    """Old epochs of the master that hangs must not cause a flood of metadata requests."""
+    """Old epochs of the master that hangs must not cause a flood of metadata requests.
+
+    The client chooses which worker it asks, and the first one would then read the new epochs. So until the master
+    hangs, the client knows only another topic.
+    """
     pair.start_second()
-    create_topic(pair.first.address, "moved", PARTITIONS, ONE_COPY)
+    for topic in ("moved", "other"):
+        create_topic(pair.first.address, topic, PARTITIONS, ONE_COPY)
     read_epochs(pair.first, "moved")  # the first worker now knows the current epochs
     moving = pair.led_by(1, "moved")
     lost = next(index for index in moving if pair.master("moved", index) is not pair.home)
     silent = pair.master("moved", lost)
     served = next(index for index in moving if pair.master("moved", index) is not silent)
-    near = next(index for index in pair.led_by(0, "moved") if pair.master("moved", index) is silent)
+    near = next(index for index in pair.led_by(0, "other") if pair.master("other", index) is silent)
+    far = next(index for index in pair.led_by(1, "other") if pair.master("other", index) is not silent)
     for index in (lost, served):
         pair.cluster.failover(key_slot(f"rb:{{moved:{index}}}:state".encode()))
     wait_until(pair.cluster.healthy, what="the old masters follow")
     read_epochs(pair.second, "moved")  # the first read starts a new epoch, which is replicated a moment later
-    time.sleep(MAX_AGE_S + 0.5)
 
     log_lines = Lines()
     settings = {"bootstrap.servers": pair.second.address, "debug": "topic,metadata"}
@@ -162,17 +167,28 @@ def test_partitions_of_healthy_masters_move_while_another_master_hangs(pair: Pai
     )
     acknowledged: list[Any] = []
 
-    def send_one(partition: int) -> None:
-        producer.produce("moved", b"x", partition=partition, on_delivery=lambda error, _: acknowledged.append(error))
+    def send_one(partition: int, topic: str = "moved") -> None:
+        producer.produce(topic, b"x", partition=partition, on_delivery=lambda error, _: acknowledged.append(error))
 
-    for index in (served, near):
-        send_one(index)
+    def knows_new_epochs() -> bool:
+        producer.list_topics("moved", 10)
+        producer.poll(0)
+        new = r"applying leader-id update -?1 -> 1 \(epoch \d{4,}\)"
+        return all(log_lines.count(rf"moved \[{index}\]: {new}") for index in (lost, served))
+
+    for index in (near, far):  # connects the client to both workers, and the first one to the master that will hang
+        send_one(index, "other")
     assert producer.flush(10) == 0
-    assert log_lines.count(rf"moved \[{served}\]: applying leader-id update -1 -> 1 \(epoch \d{{4,}}\)"), "no new epoch"
+    time.sleep(MAX_AGE_S + 0.5)
+    read_epochs(pair.second, "moved")
 
     master = pair.master("moved", lost)
     for server in (pair.cluster.replica_of(master), master):
         server.stop()
+    for index, topic in ((far, "other"), (served, "moved")):  # the client prefers the worker that it has used last
+        send_one(index, topic)
+        assert producer.flush(10) == 0
+    wait_until(knows_new_epochs, what="the client has asked the second worker")
     asked, began = pair.asked(pair.first), time.monotonic()
     pair.second.kill()
     send_one(served)
@@ -182,13 +198,13 @@ def test_partitions_of_healthy_masters_move_while_another_master_hangs(pair: Pai
     producer.flush(SILENT_S)
     asked_per_s = (pair.asked(pair.first) - asked) / (time.monotonic() - began)
 
-    assert acknowledged == [None] * 3
+    assert acknowledged == [None] * 5
     assert log_lines.count(rf"moved \[{lost}\]: ignoring outdated metadata update"), "nothing here was older"
     assert taken_s < LEADERS_MOVE_S
     assert asked_per_s < METADATA_PER_S
     pair.cluster.heal()
     assert producer.flush(20) == 0
-    assert acknowledged == [None] * 4
+    assert acknowledged == [None] * 6
 
 
 def test_a_consumer_of_a_worker_without_epochs_detects_lost_records(
