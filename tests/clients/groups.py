@@ -91,6 +91,14 @@ class Scene:
 
         return self.wait(shared_out, "the partitions are shared out", within_s)
 
+    def wait_for_commits(self) -> None:
+        """Wait until each partition has a committed offset. Call this before a worker is killed.
+
+        Without one, librdkafka (2.16) asks the leader where to begin. If that is dead, a rebalance makes it ask again.
+        When the earlier request fails at last, it applies auto.offset.reset again, although it has read records since.
+        """
+        self.wait(lambda: min(self.committed()) >= 0, "each partition has a committed offset")
+
     def wait(self, condition: Callable[[], bool], what: str, within_s: float = SETTLE_S) -> float:
         """Wait for a condition, and return the seconds."""
         began = time.monotonic()

@@ -69,6 +69,7 @@ def test_a_mixed_group_survives_the_kill_of_a_worker(
     ):
         theirs, ours = scene.join(), scene.join(client="sdk")
         scene.settled(theirs, ours)
+        scene.wait_for_commits()
         workers[0].kill()
         another = scene.join(client="sdk")
         scene.settled(theirs, ours, another)

@@ -74,6 +74,7 @@ def test_a_killed_coordinator_costs_no_rebalance_and_no_record(
         members = [scene.join() for _ in range(3)]
         scene.settled(*members)
         scene.wait(lambda: at_rest(scene, members), "every member is at the group's epoch")
+        scene.wait_for_commits()
         before = described(scene)
         assignments = [each.assignments for each in members]
         held = [each.assigned for each in members]
