@@ -274,6 +274,7 @@ class AckedPipeline(Pipeline):
         if names is not None and (self._others or self.non_replicas or not acked == len(clients) == self._count):
             self._note_non_replicas(clients, names, acked)
         self.in_sync.add_caught_up(clients)
+        self.in_sync.add_after_a_pause(clients)
         now, complete = self._loop.time(), None
         for script in scripts:
             if script.done():

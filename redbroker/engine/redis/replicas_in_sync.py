@@ -80,21 +80,21 @@ class ReplicasInSync:
         for names in [names for names in self._left if any(offsets.get(name, 0) >= least for name in names)]:
             self.members[names], _ = self._left.pop(names)
 
+    def add_after_a_pause(self, clients: Sequence[Sequence[bytes]]) -> None:
+        """After each WAIT: if it ends a pause, those that have left join again, until they were asked."""
+        if not (self._left and clients):
+            return
+        now, newest = self._loop.time(), max(int(offset) for _, _, offset in clients)
+        if newest != self._newest:
+            if now - self._newest_s > SLOW_S:
+                self.members |= {names: self._left[names][0] for names in self._left.keys() - self._promoted}
+            self._newest, self._newest_s = newest, now
+
     def have_acked(self, clients: Sequence[Sequence[bytes]], count: int) -> bool:
         """Whether WAIT has counted all members (see `count_acked`). The others are asked."""
-        if self._left:
-            self._add_after_a_pause(max((int(offset) for _, _, offset in clients), default=0))
         self._missing = {names for names in self.members if not count_acked(clients, count, (names,))}
         self._ask(self._missing)
         return not self._missing
-
-    def _add_after_a_pause(self, newest: int) -> None:
-        if newest == self._newest:
-            return
-        now = self._loop.time()
-        if now - self._newest_s > SLOW_S:
-            self.members |= {names: self._left[names][0] for names in self._left.keys() - self._promoted}
-        self._newest, self._newest_s = newest, now
 
     def _ask(self, missing: set[Names]) -> None:
         self._missing |= missing

@@ -98,7 +98,8 @@ async def test_a_promoted_replica_does_not_leave_because_one_reply_is_late(monke
                 assert await put(engine, timeout_ms=900) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
 
 
-async def test_a_replica_that_has_left_may_be_promoted_while_nothing_is_written() -> None:
+@pytest.mark.parametrize("refreshed", [False, True], ids=["the topology is old", "the topology lacks it"])
+async def test_a_replica_that_has_left_may_be_promoted_while_nothing_is_written(refreshed: bool) -> None:
     """The master was isolated meanwhile. When it is back, the third copy still follows it for a moment."""
     with a_master(2) as (master, promoted, _):
         async with Engine.open(Settings(storage_url=master.url, min_insync_replicas=2)) as engine:
@@ -106,6 +107,8 @@ async def test_a_replica_that_has_left_may_be_promoted_while_nothing_is_written(
             promoted.command("REPLICAOF", "127.0.0.1", free_port())
             await accepted(engine)
             promoted.command("REPLICAOF", "NO", "ONE")
+            if refreshed:
+                await engine.storage._refresh()
             await asyncio.sleep(1.1)
             assert await put(engine, timeout_ms=700) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
 
@@ -196,6 +199,7 @@ async def test_a_replica_that_stays_away_delays_only_rare_writes_and_only_for_a_
     for offset in range(1, 50):
         await asyncio.sleep(every_s)
         in_sync.listed([])
-        waited.append(not in_sync.have_acked([(b"a", b"1", b"%d" % offset)], 1))
+        in_sync.add_after_a_pause(clients := [(b"a", b"1", b"%d" % offset)])
+        waited.append(not in_sync.have_acked(clients, 1))
         await asyncio.gather(*in_sync.asking.values())
     assert waited == [True] * delayed + [False] * (49 - delayed)
