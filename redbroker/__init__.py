@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from redbroker.streams.windows import sliding as sliding
     from redbroker.streams.windows import tumbling as tumbling
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 HOMES = {
     "Aborted": "redbroker.client.errors",
