@@ -81,7 +81,7 @@ def differences(before: Any, now: Any, place: str = "") -> list[str]:
     return [] if before == now else [f"{place}: {before} -> {now}"]
 
 
-@releases(RELEASES[-1])
+@releases(*RELEASES[-2:])
 def test_everything_is_there_and_continues(archive: Path, server: Server) -> None:
     with a_folder() as folder:
         facts = unpack(archive, folder)
@@ -94,7 +94,7 @@ def test_everything_is_there_and_continues(archive: Path, server: Server) -> Non
                 assert not differences({name: facts[name] for name in now}, now)
 
 
-@releases(RELEASES[-1])
+@releases(*RELEASES[-2:])
 def test_the_audit_log_is_there(archive: Path, server: Server) -> None:
     with a_folder() as folder:
         facts = unpack(archive, folder)
@@ -104,7 +104,7 @@ def test_the_audit_log_is_there(archive: Path, server: Server) -> None:
     assert not differences(facts["audit"], read_audit(server.url))
 
 
-@releases(RELEASES[-1])
+@releases(*RELEASES[-2:])
 def test_a_lost_redis_is_restored_from_the_bucket(archive: Path, valkey: Server) -> None:
     async def restored(groups: list[str]) -> tuple[Any, ...]:
         async with Engine.open(Settings(storage_url=valkey.url)) as engine:
@@ -131,7 +131,7 @@ def test_a_lost_redis_is_restored_from_the_bucket(archive: Path, valkey: Server)
     assert len(acls) == len(stored["acls"])
 
 
-@releases(RELEASES[-1])
+@releases(*RELEASES[-2:])
 def test_a_voter_knows_what_it_has_stored(archive: Path) -> None:
     with a_folder() as folder:
         if not unpack(archive, folder)["has_all"]:
