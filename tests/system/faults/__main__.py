@@ -46,6 +46,7 @@ def long_run(
     service: Annotated[bool, typer.Option("--service", help="Behind a model of Redis Cloud.")] = False,
     tier: Annotated[bool, typer.Option("--tier", help="Tiered topics, and a bucket that fails.")] = False,
     cache: Annotated[bool, typer.Option("--cache", help="A neighbour keeps Redis full (volatile-lru).")] = False,
+    alone: Annotated[bool, typer.Option("--alone", help="One fault at a time, to measure its pause.")] = False,
     watermark: Annotated[bool, typer.Option(help="Forbid reads of what a failover takes back.")] = True,
     load: Annotated[Load, typer.Option(help="Which clients work.")] = Load("all"),  # noqa: B008
     rate: Annotated[float, typer.Option(help="Records per second of each writer.")] = Plan.rate,
@@ -70,6 +71,7 @@ def long_run(
         shards=shards if voters else 0,
         spare=spare or sentinel,
         sentinel=sentinel,
+        alone=alone,
         tier=tier,
         cache=cache,
         service=service,

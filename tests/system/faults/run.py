@@ -87,6 +87,8 @@ class Plan:
     """A neighbour keeps each master full of keys that it may evict."""
     service: bool = False
     """A master and its replica behind the model of Redis Cloud."""
+    alone: bool = False
+    """One fault at a time, which shows the pause of each."""
     workers: int = 2
     partitions: int = 6
     rate: float = 60.0
@@ -167,8 +169,9 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
         if plan.tier:
             possible = {**possible, **TIER_FAULTS}
         nemesis = Nemesis(world, log, plan.seed, names, plan.held_s, possible)
-        if plan.spare:
+        if plan.spare or plan.alone:
             nemesis.together = [1]
+        if plan.spare:
             nemesis.faults = {name: begin for name, begin in possible.items() if name not in TWO_COPIES}
         faults(nemesis, plan)
         log.add("quiet", "ok")
