@@ -121,6 +121,7 @@ async def test_an_unacknowledged_write_is_sent_again_before_a_later_rejected_one
         slot = key_slot(keys[0])
         home = cluster.master_of(slot)
         other = next(node for node in cluster.nodes if node is not home)
+        other.command("CLUSTER", "BUMPEPOCH")  # otherwise a ping between the two SETSLOT gives the slot back
         async with opened(cluster.url, storage_retry_ms=8_000) as storage:
             first = storage.run_acked(ONCE, keys, [1, b""], replicas=1, timeout_ms=3000)
             await until(lambda: home.command("EXISTS", keys[1]) == 1)
