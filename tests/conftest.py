@@ -10,6 +10,8 @@ from __future__ import annotations
 import gc
 import logging
 import signal
+import socket
+import sys
 from collections.abc import Iterator
 from gc import freeze
 from typing import Any
@@ -123,6 +125,22 @@ def own_data_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """A command without a storage URL must not open the data of the person who runs the tests."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_DATA_HOME", str(tmp_path_factory.mktemp("data")))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def only_loopback() -> Iterator[None]:
+    """Some tests listen on all addresses, without a login. On Linux, other machines cannot reach such a port."""
+    bind = socket.socket.bind
+
+    def to_loopback(self: socket.socket, address: Any) -> None:
+        if isinstance(address, tuple) and address[0] in ("", "0.0.0.0", "::", "::0"):
+            self.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
+        bind(self, address)
+
+    with pytest.MonkeyPatch.context() as patch:
+        if sys.platform == "linux":
+            patch.setattr(socket.socket, "bind", to_loopback)
         yield
 
 

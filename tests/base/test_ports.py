@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import sys
 
 import pytest
 
@@ -56,3 +57,10 @@ def test_a_machine_without_ipv6_listens_with_ipv4(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
     with open_port("::", 0) as server:
         assert server.getsockname()[0] == "0.0.0.0"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux binds a socket to a device")
+@pytest.mark.parametrize("host", ["", "0.0.0.0", "::"])
+def test_in_tests_only_this_machine_reaches_such_a_port(host: str) -> None:
+    with open_port(host, 0) as server:
+        assert server.getsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, 16) == b"lo\0"
