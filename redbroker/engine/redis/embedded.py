@@ -73,6 +73,8 @@ KEPT_MEMORY = "glibc.malloc.mmap_threshold=4194304:glibc.malloc.trim_threshold=6
 fault. That took a tenth of the server's CPU time. Blocks of 4 MB and more are apart, so that they grow without a copy:
 during an fsync, the server collects what it will append to its file.
 """
+EMPTY_BYTES_MAX = 128
+"""A server that was killed during its first start leaves a file without keys, which is smaller."""
 LEAVE_S_MAX = 10.0
 ERRORS = (OSError, CommandRejected, StorageError)
 
@@ -251,6 +253,7 @@ class EmbeddedServer:
     def _spawn(self, binary: Path) -> subprocess.Popen[bytes]:
         """Start the server process. It inherits the lock of the folder."""
         with self._os_errors(), open_lock(self.directory / "alive.lock") as descriptor:
+            _check_manifest(self.directory / "appendonlydir")
             lock_file(descriptor)
             (self.directory / SOCKET).unlink(missing_ok=True)
             self._link(replace=True)
@@ -328,6 +331,17 @@ async def _hold(socket: Path) -> Connection | None:
     except (OSError, CommandRejected):
         return None
     return holder
+
+
+def _check_manifest(data: Path) -> None:
+    """Without the list of its files, the server would start empty, and overwrite them later."""
+    if (data / "appendonly.aof.manifest").exists():
+        return
+    if any(each.stat().st_size > EMPTY_BYTES_MAX for each in data.glob("appendonly.*")):
+        raise _failure(
+            f"{data} has data, but no appendonly.aof.manifest. fix: restore the whole folder from your backup, or move"
+            " it away to start empty."
+        )
 
 
 def _socket_path(directory: Path) -> Path:

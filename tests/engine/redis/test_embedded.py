@@ -72,6 +72,28 @@ async def test_a_cancelled_start_stops_the_server(folder, monkeypatch):
     server._process.wait(10)
 
 
+async def test_data_without_their_manifest_are_refused_and_stay(server, folder):
+    with client(server) as connection:
+        connection.set("topic", "x" * 100)
+    await server.leave()
+    manifest = folder / "appendonlydir" / "appendonly.aof.manifest"
+    moved = manifest.rename(folder / "moved")
+    with pytest.raises(StorageError, match="restore the whole folder"):
+        await server.start()
+    moved.rename(manifest)
+    await server.start()
+    with client(server) as connection:
+        assert connection.dbsize() == 2
+
+
+async def test_a_first_start_that_has_written_no_manifest_is_repeated(folder):
+    server = EmbeddedServer(folder)
+    for _ in range(2):
+        await server.start()
+        await server.leave()
+        (folder / "appendonlydir" / "appendonly.aof.manifest").unlink()
+
+
 async def test_data_survives_a_restart_and_no_process_is_left(server):
     pid = process_id(server)
     await server.leave()
