@@ -168,9 +168,13 @@ class SubscriptionCommits:
         """Commit the offsets that have changed. `closing` partitions are given back to the group.
 
         Partitions that this member no longer owns are left out, because the group would reject their commit.
+        Where a new group begins is committed, too: with `latest`, the next member would skip the records since then.
         """
         async with self._committing:
-            assigned, due = self._consumer.assignment(), dict[TopicPartition, tuple[int, str]]()
+            assigned, positions = self._consumer.assignment(), self._consumer.commits.first_positions()
+            first = {each: positions[each] for each in positions.keys() & assigned}
+            due = {each: (first[each], "") for each in first.keys() - self.partitions.keys()}
+            offsets = {**first, **offsets}
             for partition in {*offsets, *closing} & self.partitions.keys() & assigned:
                 owned = self.partitions[partition]
                 owned.offset = max(owned.offset, offsets.get(partition, 0))
@@ -181,10 +185,11 @@ class SubscriptionCommits:
                     due[partition] = owned.offset, text
             if due:
                 commits = {partition: OffsetAndMetadata(*each) for partition, each in due.items()}
-                for partition in due:
+                for partition in due.keys() & self.partitions.keys():
                     self.partitions[partition].committed = UNCERTAIN
                 await (self._buffer or self._consumer).commit(commits, timeout_ms=timeout_ms)
                 for partition, each in due.items():
+                    self._consumer.commits.forget_first_position(partition)
                     if partition in self.partitions:
                         self.partitions[partition].committed = each
 
@@ -192,6 +197,7 @@ class SubscriptionCommits:
         """Another member owns these partitions now."""
         for partition in partitions:
             self.partitions.pop(partition, None)
+            self._consumer.commits.forget_first_position(partition)
             if self._buffer is not None:
                 self._buffer.forget(partition)
 

@@ -121,9 +121,10 @@ class SubscriptionRunner(Runner, RebalanceListener):
 
     @property
     def failure_message(self) -> str:
+        fix = " (to continue after failures of a handler, set dlq)" if self.subscription.dlq is None else ""
         return (
-            f"Group {self.subscription.group!r}: the subscription to {self.subscription.topic.name} failed (to continue"
-            " after failures of a handler, set dlq), and handles no more records"
+            f"Group {self.subscription.group!r}: the subscription to {self.subscription.topic.name} failed{fix}, and"
+            " handles no more records"
         )
 
     def health(self) -> dict[str, Any]:

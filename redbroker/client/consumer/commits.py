@@ -164,6 +164,17 @@ class Commits:
             return dict.fromkeys(partitions, NO_COMMIT)
         return await self._engine().offsets.fetch(self._config.group_id, partitions, stable=self._config.committed)
 
+    def first_positions(self) -> dict[TopicPartition, int]:
+        """Where reading began without a committed offset, if the next consumer would begin later."""
+        if self._config.auto_offset_reset == "earliest":
+            return {}
+        return {partition: state.began_at for partition, state in self._partitions.items() if state.began_at >= 0}
+
+    def forget_first_position(self, partition: TopicPartition) -> None:
+        """From now on, a commit of that position could undo a later one."""
+        if state := self._partitions.get(partition):
+            state.began_at = UNKNOWN
+
     async def wait_for_background(self) -> None:
         """Wait until all background commits have ended."""
         await self._background.wait()

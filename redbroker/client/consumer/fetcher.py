@@ -142,12 +142,17 @@ class Fetcher:
         elif committed is not None and committed.offset >= 0:
             state.seek(committed.offset, committed.leader_epoch)
             await self._check_truncation(state)
-        elif state.from_beginning:
+        else:
+            await self._begin_without_commit(state)
+
+    async def _begin_without_commit(self, state: PartitionState) -> None:
+        if state.from_beginning:
             await self._seek_to(state, EARLIEST)
         elif state.start >= 0:
             state.seek(state.start, -1)
         else:
             await self._apply_reset_policy(state, "there is no committed offset")
+        state.began_at = state.position
 
     def _wait_for_transaction(self, state: PartitionState) -> None:
         """The committed offset is not final. If that lasts, log the reason."""

@@ -51,10 +51,10 @@ class PartitionState:
     """One assigned partition. `reset_to` or `reset_time_ms` decide its first position, else the committed offset."""
 
     __slots__ = (
-        "batches", "buffered_bytes", "committed", "done", "end_offset", "error", "fetch_offset", "from_beginning",
-        "leader_epoch", "log_start_offset", "partition", "paused", "position", "progress_s", "read_version",
-        "rebalancing", "record_epoch", "reset_time_ms", "reset_to", "retry_s", "set_aside", "start", "topic",
-        "version",
+        "batches", "began_at", "buffered_bytes", "committed", "done", "end_offset", "error", "fetch_offset",
+        "from_beginning", "leader_epoch", "log_start_offset", "partition", "paused", "position", "progress_s",
+        "read_version", "rebalancing", "record_epoch", "reset_time_ms", "reset_to", "retry_s", "set_aside", "start",
+        "topic", "version",
     )  # fmt: skip
 
     def __init__(self, partition: TopicPartition, topic: Topic | None) -> None:
@@ -72,6 +72,7 @@ class PartitionState:
         self.rebalancing = False  # being assigned or revoked
         self.from_beginning = False  # without a committed offset, overrides `auto_offset_reset`
         self.start = UNKNOWN  # the same with an offset
+        self.began_at = UNKNOWN  # the first position, if there was no committed offset
         self.reset_to: int | None = None  # EARLIEST, LATEST or DEFAULT
         self.reset_time_ms: int | None = None
         self.error: KafkaError | None = None  # raised when the caller polls this partition

@@ -51,6 +51,58 @@ async def test_a_handler_is_cancelled_after_drain_s_and_its_record_handled_again
     assert await committed(connection, "g") == {TopicPartition("work", 0): 3}
 
 
+@pytest.mark.parametrize("options", [{}, {"dlq": "dead"}, {"exactly_once": True}], ids=["plain", "dlq", "once"])
+@pytest.mark.parametrize("soon", [True, False], ids=["at-the-stop", "while-it-runs"])
+async def test_a_group_that_begins_at_the_end_commits_that_and_skips_nothing_later(
+    connection: Connection, options: dict[str, Any], soon: bool
+) -> None:
+    seen: list[str] = []
+    ends = {TopicPartition("work", number): 1 for number in range(3)}
+
+    def service() -> RedBroker:
+        app = RedBroker(connection)
+        work = app.topic("work", value=str, partitions=3)
+        work.subscribe(group="g", auto_offset_reset="latest", **options)(seen.append)
+        return app
+
+    async def send(text: str) -> None:
+        app = RedBroker(connection)
+        work = app.topic("work", value=str, partitions=3)
+        async with app:
+            for each in ends:
+                await work.send(text, partition=each.partition)
+
+    async def has_committed() -> bool:
+        return await committed(connection, "g") == ends
+
+    await send("old")
+    async with service() as app:
+        consumer = instance_of(app).handlers[0].consumer
+        await until(lambda: all(consumer.polled_to(each) == 1 for each in ends))
+        if not soon:  # so a kill skips nothing either
+            await until(has_committed)
+    assert await has_committed()
+    await send("new")
+    async with service():
+        await until(lambda: len(seen) == 3)
+    assert seen == ["new"] * 3
+    assert await committed(connection, "g") == dict.fromkeys(ends, 2)
+
+
+async def test_the_first_position_is_not_committed_again_after_a_revocation(connection: Connection) -> None:
+    app, seen, partition = RedBroker(connection), [], TopicPartition("work", 0)
+    work = app.topic("work", value=str, partitions=1)
+    work.subscribe(group="g", auto_offset_reset="latest")(seen.append)
+    async with app:
+        [runner] = instance_of(app).handlers
+        await until(lambda: runner.consumer.polled_to(partition) == 0)
+        await work.send("x")
+        await until(lambda: seen)
+        await runner.on_revoked([partition])
+        await runner.commits.commit({})  # a regular one, while the consumer still has the partition
+        assert await committed(connection, "g") == {partition: 1}
+
+
 TAKES_OVER = """
 import os, signal, sys
 from redbroker import RedBroker
