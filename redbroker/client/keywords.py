@@ -147,8 +147,8 @@ class Sending(TypedDict, total=False):
     """Settings for sending."""
 
     acks: Literal["all"] | int
-    """When a record counts as stored. all: min.insync.replicas copies have it; 1: the master has it; 0: at once,
-    without waiting for Redis."""
+    """When a record counts as stored. all: the copies in sync have it, and at least min.insync.replicas; 1: the master
+    has it; 0: at once, without waiting for Redis."""
     request_required_acks: Literal["all"] | int
     """The same as `acks`."""
     enable_idempotence: bool

@@ -31,8 +31,8 @@ class ProducerConfig(ClientConfig):
 
     acks: int = Field(
         -1,
-        description="When a record counts as stored. all: min.insync.replicas copies have it; 1: the master has it;"
-        " 0: at once, without waiting for Redis.",
+        description="When a record counts as stored. all: the copies in sync have it, and at least min.insync.replicas;"
+        " 1: the master has it; 0: at once, without waiting for Redis.",
     )
     enable_idempotence: bool = Field(
         True,
