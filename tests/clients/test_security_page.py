@@ -24,6 +24,7 @@ def test_ten_commands_lead_to_tls_a_login_and_rights(valkey: Server, tmp_path: P
     assert len(re.sub(r"<<END$.*?^END$", "", start + send, flags=re.M | re.S).splitlines()) <= 10
 
     def adapted(script: str) -> str:
+        script = script.replace("0.0.0.0", "127.0.0.1")
         return script.replace("redis://127.0.0.1:6379", valkey.url).replace("9094", str(port))
 
     def run(script: str) -> subprocess.CompletedProcess[str]:
