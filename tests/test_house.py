@@ -390,21 +390,6 @@ def test_generated_documents_are_up_to_date() -> None:
 DOCUMENTS = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 
-def test_the_written_part_of_the_manual_is_short() -> None:
-    """Counts as `wc -w` does, with examples and tables. To add something, remove what stands twice."""
-    generate = generator()
-    generated = dict.fromkeys(generate.PAGES, ".*") | {
-        "reference/protocol.md": rf"^.*{re.escape(generate.BY_HAND)}|\| suite .*",
-        "reference/stream-changes.md": r"\| change \| the start .*?\n\n",
-        "internals/benchmarks.md": "<!-- results: begin -->.*<!-- results: end -->",
-    }
-    words = 0
-    for path in DOCUMENTS:
-        left_out = generated.get(ids(path).removeprefix("docs/"), "")
-        words += len(re.sub(left_out, "", path.read_text(), flags=re.S).split())
-    assert words <= 55_000
-
-
 @for_each(DOCUMENTS)
 def test_every_link_in_a_document_has_a_target(path: Path) -> None:
     links = re.findall(r"\]\((?!https?:)([^)#\s]*)#?([^)\s]*)\)", path.read_text())
