@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import PartitionKeys
-from redbroker.engine.redis.storage import RedisStorage
+from redbroker.engine.storage import Storage
+from redbroker.settings.config import Settings
 
+KEY_PREFIX = Settings().key_prefix
 SAVE = """
 for i = 1, 3 do
   redis.call('DEL', KEYS[i + 3])
@@ -18,27 +20,27 @@ for i = 1, 3 do
   redis.call('DEL', KEYS[i])
   redis.call('COPY', KEYS[i + 3], KEYS[i])
 end
-redis.call('HSET', KEYS[2], 'rid', string.rep('0', 40), 'epoch', epoch)
+redis.call('HSET', KEYS[2], 'rid', string.rep('f', 40), 'epoch', epoch)
 """
 
 
-async def save_log(storage: RedisStorage, partition: TopicPartition) -> None:
+async def save_log(storage: Storage, partition: TopicPartition) -> None:
     """Save the current log for `truncate_log`."""
     await _run(storage, partition, SAVE)
 
 
-async def truncate_log(storage: RedisStorage, partition: TopicPartition) -> None:
+async def truncate_log(storage: Storage, partition: TopicPartition) -> None:
     """Restore the saved log on another master. The next leader epoch is a new one."""
     await _run(storage, partition, TRUNCATE)
 
 
-async def start_epoch(storage: RedisStorage, partition: TopicPartition) -> None:
+async def start_epoch(storage: Storage, partition: TopicPartition) -> None:
     """Move the whole log to another master: the next access starts a new leader epoch."""
-    state = PartitionKeys(storage.settings.key_prefix, partition).state
-    await storage.call(state, "HSET", state, "rid", "0" * 40)
+    state = PartitionKeys(KEY_PREFIX, partition).state
+    await storage.call(state, "HSET", state, "rid", "f" * 40)
 
 
-async def _run(storage: RedisStorage, partition: TopicPartition, source: str) -> None:
-    keys = PartitionKeys(storage.settings.key_prefix, partition)
+async def _run(storage: Storage, partition: TopicPartition, source: str) -> None:
+    keys = PartitionKeys(KEY_PREFIX, partition)
     names = (keys.log, keys.state, keys.epochs)
     await storage.call(keys.log, "EVAL", source, 6, *names, *(name + b":saved" for name in names))

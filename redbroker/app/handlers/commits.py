@@ -15,6 +15,8 @@ again and again, because the commit of its delivery covers the finished records 
 
 A batch is not counted, because any of its records may be the faulty one. "open 499:0" marks its last record before the
 handler runs. The next member handles the records up to that one alone, and counts them.
+
+Each commit has a leader epoch. With it, the next member finds out whether a failover has truncated the log since.
 """
 
 from __future__ import annotations
@@ -71,43 +73,62 @@ class SubscriptionCommits:
     counting     whether deliveries are counted; they are useless without a dead-letter topic
     buffer       commits offsets together with the results of handlers, if they are handled exactly once
     batch        the most records in one call of the handler
+    starts       is updated with the position of each partition, for the case that the group has no committed offset
     """
 
     def __init__(
         self, consumer: Consumer, done: Callable[[], Mapping[TopicPartition, int]], exclusive: asyncio.Lock, *,
         counting: bool, buffer: ResultBuffer | None = None, batch: int = 1,
+        starts: dict[TopicPartition, OffsetAndMetadata] | None = None,
     ) -> None:  # fmt: skip
         self._consumer, self._done, self._exclusive, self._counting = consumer, done, exclusive, counting
         self._buffer, self._counted_offsets = buffer, max(COUNTED_OFFSETS, COUNTED_BATCHES * batch)
+        self._starts = {} if starts is None else starts
         self.partitions: dict[TopicPartition, OwnedPartition] = {}
         self._committing = asyncio.Lock()
-        self.starting = False
-        """Whether a record waits for `start`."""
+        self.starting: TopicPartition | None = None
+        """The partition whose first record waits for `start`."""
 
     async def start(self, partition: TopicPartition, offset: int) -> None:
         """Read the deliveries that earlier members counted. Call it before the first record, at `offset`."""
-        self.starting = True
+        self.starting = partition
         try:
             await self._start(partition, offset)
         finally:
-            self.starting = False
+            self.starting = None
 
     async def _start(self, partition: TopicPartition, offset: int) -> None:
-        committed, deliveries, counted_to = None, dict[int, int](), 0
+        died = False
+        deliveries: dict[int, int] = {}
         if self._counting:
             with contextlib.suppress(KafkaError):  # revoked, or Redis is unreachable: count nothing
-                committed = (await self._consumer.committed(partition))[partition]
-        if committed is not None:
-            died, deliveries = deliveries_of(committed)
-            counted_to = offset + self._counted_offsets if died else max(deliveries, default=-1) + 1
-            if died:
-                log.info(
-                    "%s: its previous member died or lost its connection. Deliveries of the next %d records are"
-                    " counted.", partition, self._counted_offsets,
-                )  # fmt: skip
+                died, deliveries = await self._load_deliveries(partition)
+        if self.starting != partition:  # it was lost meanwhile, and may begin at another offset now
+            return
+        if died:
+            counted_to = offset + self._counted_offsets
+            log.info(
+                "%s: its previous member died or lost its connection. Deliveries of the next %d records are counted.",
+                partition,
+                self._counted_offsets,
+            )
+        else:
+            counted_to = max(deliveries, default=-1) + 1
         self.partitions[partition] = OwnedPartition(offset, deliveries, counted_to)
         if self._counting:
             await self._commit_deliveries(partition)
+
+    async def _load_deliveries(self, partition: TopicPartition) -> tuple[bool, dict[int, int]]:
+        """Return whether the previous member died, and how often it delivered the records that are still in the log."""
+        committed = (await self._consumer.committed(partition))[partition]
+        if committed is None:
+            return False, {}
+        died, deliveries = deliveries_of(committed)
+        if deliveries:
+            end_offset = await self._consumer.commits.truncated_to(partition, committed.leader_epoch)
+            if end_offset is not None:
+                deliveries = {offset: times for offset, times in deliveries.items() if offset < end_offset}
+        return died, deliveries
 
     def starts(self, unread: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
         """The offsets to commit if no record is done. `unread`: for partitions without `start`, -1 if unknown."""
@@ -170,7 +191,13 @@ class SubscriptionCommits:
         Partitions that this member no longer owns are left out, because the group would reject their commit.
         Where a new group begins is committed, too: with `latest`, the next member would skip the records since then.
         """
+        owned_before = dict(self.partitions)
         async with self._committing:
+            offsets = {  # without those of partitions that were lost during the wait for the lock
+                partition: offset
+                for partition, offset in offsets.items()
+                if self.partitions.get(partition) is owned_before.get(partition)
+            }
             assigned, positions = self._consumer.assignment(), self._consumer.commits.first_positions()
             first = {each: positions[each] for each in positions.keys() & assigned}
             due = {each: (first[each], "") for each in first.keys() - self.partitions.keys()}
@@ -184,19 +211,31 @@ class SubscriptionCommits:
                 if owned.committed != (owned.offset, text) and (owned.committed or partition in offsets):
                     due[partition] = owned.offset, text
             if due:
-                commits = {partition: OffsetAndMetadata(*each) for partition, each in due.items()}
-                for partition in due.keys() & self.partitions.keys():
-                    self.partitions[partition].committed = UNCERTAIN
-                await (self._buffer or self._consumer).commit(commits, timeout_ms=timeout_ms)
-                for partition, each in due.items():
-                    self._consumer.commits.forget_first_position(partition)
-                    if partition in self.partitions:
-                        self.partitions[partition].committed = each
+                await self._store(due, timeout_ms)
+
+    async def _store(self, due: Mapping[TopicPartition, tuple[int, str]], timeout_ms: float | None) -> None:
+        """Commit an offset and its metadata for each partition, with the leader epoch of its position."""
+        commits: dict[TopicPartition, OffsetAndMetadata] = {}
+        for partition, (offset, metadata) in due.items():
+            leader_epoch = self._consumer.commits.leader_epoch_of(partition)
+            commits[partition] = OffsetAndMetadata(offset, metadata, leader_epoch)
+        # A partition that is lost and assigned again during the commit has a new entry, which must stay as it is.
+        owned_before = {partition: self.partitions[partition] for partition in due.keys() & self.partitions.keys()}
+        for owned in owned_before.values():
+            owned.committed = UNCERTAIN
+        await (self._buffer or self._consumer).commit(commits, timeout_ms=timeout_ms)
+        self._starts.update(commits)
+        for partition in due:
+            self._consumer.commits.forget_first_position(partition)
+        for partition, owned in owned_before.items():
+            owned.committed = due[partition]
 
     def forget(self, partitions: Iterable[TopicPartition]) -> None:
         """Another member owns these partitions now."""
         for partition in partitions:
             self.partitions.pop(partition, None)
+            if self.starting == partition:
+                self.starting = None
             self._consumer.commits.forget_first_position(partition)
             if self._buffer is not None:
                 self._buffer.forget(partition)

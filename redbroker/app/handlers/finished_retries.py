@@ -20,6 +20,7 @@ from redbroker.streams.tasks.purge import delete_before
 if TYPE_CHECKING:
     from redbroker.app.handlers.subscription import Subscription
     from redbroker.client.consumer.consumer import Consumer
+    from redbroker.client.types import OffsetAndMetadata
     from redbroker.engine.interface import ClientEngine
 
 
@@ -42,7 +43,9 @@ class FinishedRetries:
             await asyncio.sleep(PURGE_S)
             try:
                 now = await self._done()
-                await self._delete({each: at for each, at in before.items() if each in now})
+                await self._delete(
+                    {partition: min(before[partition], now[partition]) for partition in before.keys() & now}
+                )
                 before = now
             except KafkaError as error:
                 log.debug("%s: finished retries will be deleted later: %s", self._subscription.topic.name, error)
@@ -61,12 +64,22 @@ class FinishedRetries:
         partitions = [each for each in self._consumer.assignment() if each.topic != self._subscription.topic.name]
         if not partitions:
             return {}
-        done = {each: found.offset for each, found in (await self._consumer.committed(*partitions)).items() if found}
+        done: dict[TopicPartition, int] = {}
+        for partition, commit in (await self._consumer.committed(*partitions)).items():
+            if commit is not None:
+                done[partition] = await self._done_before(partition, commit)
         for topic in {each.topic for each in done}:
             for group in await self._other_groups(topic):
                 committed = await self._engine.offsets.fetch(group, [each for each in done if each.topic == topic])
                 done |= {each: min(done[each], max(0, found.offset)) for each, found in committed.items()}
         return done
+
+    async def _done_before(self, partition: TopicPartition, commit: OffsetAndMetadata) -> int:
+        """Return the committed offset, or the truncation of the log if that is earlier: the retries there are new."""
+        if commit.offset == self._deleted.get(partition, 0):
+            return commit.offset  # saves a request, because nothing would be deleted
+        end_offset = await self._consumer.commits.truncated_to(partition, commit.leader_epoch)
+        return commit.offset if end_offset is None else min(commit.offset, end_offset)
 
     async def _other_groups(self, retry_topic: str) -> list[str]:
         """Other groups that may have records there: earlier versions also named it so for `a` and `b.c`, not only for

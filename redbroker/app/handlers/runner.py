@@ -4,6 +4,9 @@ Consumer.getmany ──► not due yet: pause the partition until then
                 └──► KeyedExecutor: in order per partition or key ──► RecordProcessor ──► done
 With `batch`, BatchExecutor and BatchProcessor have their places.
 committed: per partition, the offset of the first record that is not done
+
+If a failover truncates a log, the member loses that partition and gets it again. So it forgets all offsets that it
+remembers, and starts as a new member would: at the stored commit, or at the truncation if that is earlier.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ from redbroker.client.consumer.config import RebalanceListener
 from redbroker.client.consumer.consumer import Consumer
 from redbroker.client.consumer.transactions import LOST, MemberTransactions
 from redbroker.client.errors import BrokenBatchError
-from redbroker.client.types import ConsumerRecord
+from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 
 log = logging.getLogger(logger_name(__name__))
 
@@ -61,12 +64,12 @@ class SubscriptionRunner(Runner, RebalanceListener):
 
     settings     of the consumer, from the app; those of the subscription take precedence
     exclusive    shared by the subscriptions of an app: held for a record that earlier members did not finish
-    starts       shared with its restarts: where a group begins that could not commit that at its failure
+    starts       shared with its restarts: where to begin if the group has no committed offset, or has lost it
     """
 
     def __init__(
         self, subscription: Subscription, instance: Running, sender: Sender, settings: Mapping[str, Any],
-        exclusive: asyncio.Lock, hooks: Sequence[Hook], starts: dict[TopicPartition, int],
+        exclusive: asyncio.Lock, hooks: Sequence[Hook], starts: dict[TopicPartition, OffsetAndMetadata],
     ) -> None:  # fmt: skip
         connection, producer, clock = instance.connection, instance.producer, sender.clock
         self.subscription, self._connection, self._clock, self._starts = subscription, connection, clock, starts
@@ -82,6 +85,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             undecodable="skip" if subscription.when_undecodable == "skip" else "raise",  # for broken batches
             **{"auto_offset_reset": "earliest", **settings, **subscription.settings},
         )  # fmt: skip
+        self.consumer.commits.restarts_after_truncation = True
         super().__init__(self.consumer)
         self.buffer: ResultBuffer | None = None
         """The results that wait for a transaction, with `exactly_once`."""
@@ -90,7 +94,13 @@ class SubscriptionRunner(Runner, RebalanceListener):
             self.buffer = ResultBuffer(sender, self.consumer, of_member, producer.config.buffer_bytes)
         parallel, batch = subscription.parallel_by_key, subscription.batch or 1
         self.commits = SubscriptionCommits(
-            self.consumer, self._done, exclusive, counting=subscription.dlq is not None, buffer=self.buffer, batch=batch
+            self.consumer,
+            self._done,
+            exclusive,
+            counting=subscription.dlq is not None,
+            buffer=self.buffer,
+            batch=batch,
+            starts=starts,
         )
         name = subscription.topic.name
         self._chain = Chain(name, subscription.group, clock, self._is_cancelled, instance.failures, hooks)
@@ -192,7 +202,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
             unread = {each: self.consumer.polled_to(each) for each in self.consumer.assignment()}
             unread |= {TopicPartition(each.topic, each.partition): each.offset for each in reversed(self._polled)}
             offsets = self.commits.starts(unread) | offsets  # without a commit, the next member would skip records
-            self._starts |= offsets
+            for partition, offset in offsets.items():
+                leader_epoch = self.consumer.commits.leader_epoch_of(partition)
+                self._starts[partition] = OffsetAndMetadata(offset, leader_epoch=leader_epoch)
         with contextlib.suppress(KafkaError, TimeoutError):
             await self.commits.commit(offsets, LAST_COMMIT_MS, closing=self.consumer.assignment())
             async with timeout(LAST_COMMIT_MS / 1000):
@@ -251,7 +263,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             raise broken
         partition = broken.partition
         record = ConsumerRecord(partition.topic, partition.partition, broken.first, -1, None, broken)
-        await self.consumer.seek(partition, broken.end)
+        await self._seek(partition, broken.end)
         await self._execute(partition, broken.end - 1, partition, record)
 
     async def _execute(self, partition: TopicPartition, last: int, key: Hashable, record: ConsumerRecord) -> None:
@@ -285,7 +297,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         left_s = (due_ms - self._clock.now_ms()) / 1000
         self._discard.add(partition)
         self.consumer.pause(partition)
-        await self.consumer.seek(partition, offset)
+        await self._seek(partition, offset)
 
         async def resume_when_due() -> None:
             with contextlib.suppress(TimeoutError):  # the clock was set back, so `_due_ms` decides again
@@ -295,6 +307,11 @@ class SubscriptionRunner(Runner, RebalanceListener):
             self._resume(partition)
 
         self.postponed[partition] = self._supervisor.start(resume_when_due())
+
+    async def _seek(self, partition: TopicPartition, offset: int) -> None:
+        """Continue at an offset that was fetched, and keep the leader epoch with which a truncation is detected."""
+        leader_epoch = self.consumer.commits.leader_epoch_of(partition)
+        await self.consumer.seek(partition, offset, leader_epoch=leader_epoch)
 
     def _resume(self, partition: TopicPartition) -> None:
         """Resume a partition, unless its next record is not due or it has too many records in flight."""
@@ -336,8 +353,10 @@ class SubscriptionRunner(Runner, RebalanceListener):
     async def on_assigned(self, partitions: Iterable[TopicPartition]) -> None:
         """Read retry topics from their start, even if `auto_offset_reset` is `latest`: no retry may be skipped."""
         self.commits.forget(partitions)
-        for each in self._starts.keys() & partitions:
-            self.consumer.default_to_offset(each, self._starts[each])
+        if self.consumer.config.auto_offset_reset != "earliest":
+            for partition in self._starts.keys() & partitions:
+                start = self._starts[partition]
+                self.consumer.default_to_offset(partition, start.offset, leader_epoch=start.leader_epoch)
         retry_partitions = [each for each in partitions if each.topic != self.subscription.topic.name]
         if retry_partitions:
             self.consumer.default_to_beginning(*retry_partitions)

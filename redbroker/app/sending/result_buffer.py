@@ -133,6 +133,7 @@ class ResultBuffer:
         self._buffer_bytes = buffer_bytes
         self._results: dict[TopicPartition, dict[int, Results]] = {}
         self._committing: asyncio.Task[None] | None = None
+        self._forgotten_count = 0
         self._stored = asyncio.Event()
         self.finished = asyncio.Event()
 
@@ -148,9 +149,13 @@ class ResultBuffer:
         return results
 
     def source_of(self, at: ConsumerRecord | History) -> str:
-        """A text that identifies this group and the record at this place."""
+        """Return a string that identifies this group and a record.
+
+        It contains the timestamp, because another record can have the same offset after a failover truncated the log.
+        """
         topic = self._app.engine.topics.get(at.topic)
-        return f"{self._consumer.config.group_id}/{topic and topic.id}/{at.partition}/{at.offset}"
+        timestamp_ms = max(0, at.timestamp_ms)
+        return f"{self._consumer.config.group_id}/{topic and topic.id}/{at.partition}/{at.offset}/{timestamp_ms}"
 
     def of(self, record: ConsumerRecord) -> Results:
         """The results of the current attempt at a record."""
@@ -174,10 +179,13 @@ class ResultBuffer:
         After REQUEST_TIMED_OUT, the commit continues, and the next call waits for it.
         """
         if self._committing is not None:
+            forgotten_before = self._forgotten_count
             with contextlib.suppress(KafkaError):  # this commit repeats the failed one
                 await self._wait(self._committing, timeout_ms)
             if self._committing is not None:
                 raise not_committed()
+            if self._forgotten_count != forgotten_before:  # the offsets would be stored without their results
+                raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "A partition was lost while a commit was waiting.")
         self._committing = asyncio.create_task(self._store(dict(offsets)))
         await self._wait(self._committing, timeout_ms)
 
@@ -212,6 +220,7 @@ class ResultBuffer:
     def forget(self, partition: TopicPartition) -> None:
         """Discard the results of a partition that another member owns now."""
         self._results.pop(partition, None)
+        self._forgotten_count += 1
         self._stored.set()
 
     async def close(self) -> None:

@@ -18,6 +18,7 @@ from redbroker.base.background import Tasks
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
+from redbroker.client.consumer.log_offsets import epoch_end_offset
 from redbroker.client.consumer.partition_state import UNKNOWN, PartitionState, not_assigned
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import NO_COMMIT, Commit, Committed
@@ -61,6 +62,11 @@ class Commits:
         """Held during each commit, also that of a transaction."""
         self.in_transaction = False
         """Whether a transaction will commit the offsets. No other commit may begin."""
+        self.restarts_after_truncation = False
+        """Whether a partition whose log loses polled records is lost and assigned again, and not only read again.
+
+        For a caller that remembers offsets: its listener then forgets them, and reading starts at the stored commit.
+        """
 
     # --- by the caller -------------------------------------------------------------------------------------------
 
@@ -163,6 +169,16 @@ class Commits:
         if self._config.group_id is None:
             return dict.fromkeys(partitions, NO_COMMIT)
         return await self._engine().offsets.fetch(self._config.group_id, partitions, stable=self._config.committed)
+
+    def leader_epoch_of(self, partition: TopicPartition) -> int:
+        """Return the leader epoch to commit with any offset up to the position; -1 if it is unknown."""
+        self._buffer.sync_position()
+        state = self._partitions.get(partition)
+        return -1 if state is None else state.record_epoch
+
+    async def truncated_to(self, partition: TopicPartition, leader_epoch: int) -> int | None:
+        """Return the offset from which records that were read in a leader epoch are lost; None if it is unknown."""
+        return await epoch_end_offset(self._engine(), partition, leader_epoch)
 
     def first_positions(self) -> dict[TopicPartition, int]:
         """Where reading began without a committed offset, if the next consumer would begin later."""

@@ -185,6 +185,7 @@ class Consumer:
         await self._stop("membership")
         self.membership = self.commits.membership = None
         self._fetcher.in_group = False
+        self._fetcher.reassign = None
         if membership is not None:
             await membership.leave()
 
@@ -216,6 +217,8 @@ class Consumer:
             self._engine, self.config, self._topics, pattern, assign=self._assignment.assign,
             revoke=self._assignment.revoke, lose=self._assignment.lose,
         )  # fmt: skip
+        if self.commits.restarts_after_truncation:
+            self._fetcher.reassign = self.membership.reassign
         self._start("membership", self.membership.run())
 
     async def unsubscribe(self) -> None:
@@ -266,10 +269,14 @@ class Consumer:
         for state in self._assignment.get(partitions):
             state.from_beginning = True
 
-    def default_to_offset(self, partition: TopicPartition, offset: int) -> None:
-        """If it has no committed offset, read it from this one, whatever `auto_offset_reset` is."""
+    def default_to_offset(self, partition: TopicPartition, offset: int, *, leader_epoch: int = -1) -> None:
+        """If the partition has no committed offset, read it from this one, whatever `auto_offset_reset` is.
+
+        With the `leader_epoch` of the record before, reading begins earlier if a failover has lost that record.
+        """
         for state in self._assignment.get([partition]):
             state.start = offset
+            state.start_epoch = leader_epoch
 
     # --- records -------------------------------------------------------------------------------------------------
 

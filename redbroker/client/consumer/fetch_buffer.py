@@ -51,9 +51,19 @@ class FetchBuffer:
     """
 
     __slots__ = (
-        "_config", "_end_offset", "_in_progress", "_iterated_from", "_partitions", "decoded_bytes", "finished",
-        "index", "records", "skipped", "state",
-    )  # fmt: skip
+        "_config",
+        "_end_epoch",
+        "_end_offset",
+        "_in_progress",
+        "_iterated_from",
+        "_partitions",
+        "decoded_bytes",
+        "finished",
+        "index",
+        "records",
+        "skipped",
+        "state",
+    )
 
     def __init__(self, config: ConsumerConfig, partitions: dict[TopicPartition, PartitionState]) -> None:
         self._config, self._partitions = config, partitions
@@ -66,7 +76,8 @@ class FetchBuffer:
     def _empty(self) -> None:
         self.records: Sequence[ConsumerRecord] = ()
         self.index = self._iterated_from = 0  # `async for` has returned the records between them
-        self._end_offset = 0  # after the last record
+        self._end_offset = 0  # after the last record, and the markers behind it
+        self._end_epoch = -1  # leader epoch of the batch that ends there
         self.state: PartitionState | None = None
 
     def clear(self) -> None:
@@ -103,15 +114,18 @@ class FetchBuffer:
     def _fill_from(self, state: PartitionState) -> bool:
         """Decode batches of one partition; False if they contain no records."""
         if state.set_aside is not None:
-            (self.records, self.index, self._end_offset), self.state, state.set_aside = state.set_aside, state, None
+            self.records, self.index, self._end_offset, self._end_epoch = state.set_aside
+            self.state = state
+            state.set_aside = None
             self._iterated_from = self.index
             return True
         records: list[ConsumerRecord] = []
         end, most_bytes = state.position, self.decoded_bytes + DECODED_BYTES
+        end_epoch = state.record_epoch
         while state.batches and len(records) < DECODED_RECORDS and (self.decoded_bytes < most_bytes or not records):
-            decoded, end, state.error = decode(
-                state.pop_batch(), state.partition, end, self._config, self.skipped, self._count
-            )
+            batch = state.pop_batch()
+            decoded, end, state.error = decode(batch, state.partition, end, self._config, self.skipped, self._count)
+            end_epoch = batch.leader_epoch
             records += decoded
             if state.error is not None:
                 state.batches.clear()
@@ -119,10 +133,12 @@ class FetchBuffer:
                 break
         if not records:
             state.position = end
+            state.record_epoch = end_epoch
             if state not in self._in_progress:
                 state.done = end
             return False
         self.records, self.index, self._iterated_from, self.state, self._end_offset = records, 0, 0, state, end
+        self._end_epoch = end_epoch
         return True
 
     def _count(self, nbytes: int) -> None:
@@ -134,11 +150,8 @@ class FetchBuffer:
         assert state is not None
         taken = self.records[self.index : self.index + count]
         self.index = self._iterated_from = self.index + len(taken)
-        more = self.index < len(self.records)
-        state.position = self.records[self.index].offset if more else self._end_offset
-        state.record_epoch = taken[-1].leader_epoch
-        self._in_progress.add(state)
-        if not more:
+        self._advance_position(state)
+        if self.index == len(self.records):
             self._empty()
         return taken
 
@@ -146,13 +159,21 @@ class FetchBuffer:
         """Update the position after `async for`. Its last record is in progress, the ones before are finished."""
         state, index = self.state, self.index
         if state is not None and index > self._iterated_from:
-            state.position = self.records[index].offset if index < len(self.records) else self._end_offset
-            last = self.records[index - 1]
-            state.done, state.record_epoch = (
-                max(state.done, last.offset),
-                last.leader_epoch,
-            )  # a commit finishes it, too
-            self._in_progress.add(state)
+            self._advance_position(state)
+            last_record = self.records[index - 1]
+            state.done = max(state.done, last_record.offset)  # a commit may have finished it already
+
+    def _advance_position(self, state: PartitionState) -> None:
+        """Move the position to the next record that the caller has not polled."""
+        if self.index < len(self.records):
+            next_record = self.records[self.index]
+            state.position = next_record.offset
+            state.record_epoch = next_record.leader_epoch
+        else:
+            state.position = self._end_offset
+            state.record_epoch = self._end_epoch
+        state.was_polled = True
+        self._in_progress.add(state)
 
     def finish_polled(self) -> None:
         """The caller has finished all records that it has polled."""
@@ -170,7 +191,7 @@ class FetchBuffer:
         """Keep this partition's decoded records for later."""
         if self.state is state and self.index < len(self.records):
             self.sync_position()
-            state.set_aside = self.records, self.index, self._end_offset
+            state.set_aside = self.records, self.index, self._end_offset, self._end_epoch
             self._empty()
 
     def set_all_aside(self) -> None:

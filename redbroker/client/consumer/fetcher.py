@@ -71,6 +71,8 @@ class Fetcher:
         self._committed, self._discard = committed, discard
         self._fetches = engine.log.fetches()
         self.in_group = False
+        self.reassign: Callable[[TopicPartition], None] | None = None
+        """If set, it is called for a partition whose log has lost polled records, and the fetcher does not go back."""
         self.arrived = asyncio.Event()
         self.wakeup = Wakeup()
         self.last_error: KafkaError | None = None
@@ -149,7 +151,7 @@ class Fetcher:
         if state.from_beginning:
             await self._seek_to(state, EARLIEST)
         elif state.start >= 0:
-            state.seek(state.start, -1)
+            state.seek(state.start, state.start_epoch)
         else:
             await self._apply_reset_policy(state, "there is no committed offset")
         state.began_at = state.position
@@ -208,7 +210,8 @@ class Fetcher:
         bounds = await self._bounds(state)
         if state.version == version:
             committed = self._config.committed
-            state.seek(bounds.log_start_offset if reset_to == EARLIEST else end_of(bounds, committed=committed))
+            offset = bounds.log_start_offset if reset_to == EARLIEST else end_of(bounds, committed=committed)
+            state.seek(offset, bounds.leader_epoch)
             state.update_log(bounds, committed=committed)
 
     async def _seek_to_time(self, state: PartitionState, time_ms: int) -> None:
@@ -222,7 +225,8 @@ class Fetcher:
         if found is None:
             await self._seek_to(state, LATEST)
         else:
-            state.seek(found[0])
+            offset, _, leader_epoch = found
+            state.seek(offset, leader_epoch)
 
     async def _bounds(self, state: PartitionState) -> Bounds:
         assert state.topic is not None
@@ -371,6 +375,16 @@ class Fetcher:
             return
         if self._config.auto_offset_reset == "none":
             self._raise_at_poll(state, LogTruncatedError(state.partition, state.position, end.end_offset))
+        elif state.was_polled and self.reassign is not None:
+            log.error(
+                "%s: a failover truncated the log to offset %s, but records before offset %d were read. Reading"
+                " starts again at the committed offset, or at the truncation if that is earlier.",
+                state.partition,
+                end.end_offset if end.end_offset >= 0 else "(unknown)",
+                state.position,
+            )
+            state.rebalancing = True
+            self.reassign(state.partition)
         elif end.end_offset >= 0:
             log.error(
                 "%s: a failover truncated the log to offset %d, but records before offset %d were read. Reading"
@@ -378,5 +392,6 @@ class Fetcher:
             )  # fmt: skip
             state.seek(end.end_offset, end.epoch)
             state.leader_epoch = end.leader_epoch
+            state.began_at = min(state.began_at, end.end_offset)
         else:
             await self._lose_position(state, "a failover truncated the log to an unknown offset")

@@ -1,4 +1,4 @@
-"""Looks up offsets of partitions for `Consumer.beginning_offsets`, `end_offsets` and `offsets_for_times`."""
+"""Looks up offsets of partitions: where their logs begin and end, a time, or the end of a leader epoch."""
 
 from __future__ import annotations
 
@@ -31,6 +31,19 @@ async def offsets_for_times(
     wanted = [(await _topic(engine, each), each.partition, time_ms) for each, time_ms in times.items()]
     found = await engine.log.find_time(wanted)
     return {each: hit if hit is None else _value(hit)[0] for each, hit in zip(times, found, strict=True)}
+
+
+async def epoch_end_offset(engine: ClientEngine, partition: TopicPartition, leader_epoch: int) -> int | None:
+    """Return the offset at which a leader epoch ends; None if the log does not know that epoch.
+
+    A record that was read at or after this offset in that epoch is lost: a failover has truncated the log.
+    """
+    if leader_epoch < 0:
+        return None
+    topic = await _topic(engine, partition)
+    [result] = await engine.log.epoch_end([(topic, partition.partition, leader_epoch)])
+    end_offset = _value(result).end_offset
+    return end_offset if end_offset >= 0 else None
 
 
 async def _topic(engine: ClientEngine, partition: TopicPartition) -> Topic:

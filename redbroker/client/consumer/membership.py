@@ -78,6 +78,7 @@ class Membership:
         self._wakeup = Wakeup()
         self._owned_reported = True  # whether the group knows `owned`
         self._reconciling: asyncio.Task[None] | None = None
+        self._to_reassign: set[TopicPartition] = set()
         self._names: dict[str, str] = {}  # topic names by ID, also of deleted topics
         self._confirmed_s = 0.0  # send time of the last heartbeat with a response
         self._warned_s = -1.0  # `_confirmed_s` at the last warning about the session
@@ -144,6 +145,11 @@ class Membership:
         self._wakeup.wake()
         await self._responded.wait()
 
+    def reassign(self, partition: TopicPartition) -> None:
+        """Let this member lose a partition and get it again, in the background. The group does not take part."""
+        self._to_reassign.add(partition)
+        self._start_reconciling()
+
     async def leave(self) -> None:
         """Leave the group. A static member keeps its partitions until its session expires."""
         if self.epoch <= 0 and not self._is_joining:
@@ -188,7 +194,11 @@ class Membership:
             self.target = response.assigned
         self._explain_wait()
         self._responded.set()
-        if self.target != self.owned and (self._reconciling is None or self._reconciling.done()):
+        if self.target != self.owned:
+            self._start_reconciling()
+
+    def _start_reconciling(self) -> None:
+        if not self._ended and (self._reconciling is None or self._reconciling.done()):
             self._reconciling = asyncio.create_task(self._reconcile())
 
     def _knows(self, topic_id: str) -> bool:
@@ -271,7 +281,15 @@ class Membership:
 
     async def _reconcile(self) -> None:
         """Change `owned` to `target`. Revoked partitions are reported to the group before others are assigned."""
-        while self.owned != self.target:
+        while self._to_reassign or self.owned != self.target:
+            if self._to_reassign:
+                partitions = self._with_names(self.owned) & self._to_reassign
+                self._to_reassign.clear()
+                await self._call(self._lose, partitions)
+                async with self.in_transaction:  # it may still commit offsets, and reading must start behind them
+                    pass
+                await self._call(self._assign, partitions)
+                continue
             revoked = self.owned - self.target
             if revoked:
                 await self._call(self._revoke, self._with_names(revoked))
@@ -289,6 +307,7 @@ class Membership:
         await stop(self._reconciling)
         lost, self.epoch, self.reconciled = self.owned, 0, False
         self.owned = self.target = NONE
+        self._to_reassign.clear()
         self._owned_reported = True
         if lost:
             await self._call(self._lose, self._with_names(lost))

@@ -5,6 +5,9 @@
 
 The caller has polled the records before `position`, and has finished those before `done`. Automatic commits use `done`.
 The end offset is the high watermark; with `read_committed`, it is the last stable offset.
+
+A position is an offset and a leader epoch in which the log had reached that offset. If that epoch ends before the
+offset, a failover has truncated the log (KIP-320).
 """
 
 from __future__ import annotations
@@ -54,24 +57,26 @@ class PartitionState:
         "batches", "began_at", "buffered_bytes", "committed", "done", "end_offset", "error", "fetch_offset",
         "from_beginning", "leader_epoch", "log_start_offset", "partition", "paused", "position", "progress_s",
         "read_version", "rebalancing", "record_epoch", "reset_time_ms", "reset_to", "retry_s", "set_aside", "start",
-        "topic", "version",
+        "start_epoch", "topic", "version", "was_polled",
     )  # fmt: skip
 
     def __init__(self, partition: TopicPartition, topic: Topic | None) -> None:
         self.partition, self.topic = partition, topic
         self.position = self.fetch_offset = self.done = UNKNOWN
         self.committed = UNKNOWN  # what the group has stored, if this consumer knows it
-        self.record_epoch = -1  # leader epoch of the last polled record
+        self.record_epoch = -1  # leader epoch of the position; -1 if it is unknown
+        self.was_polled = False  # whether the caller has received a record
         self.leader_epoch = -1  # leader epoch of the log at the last read; the next read sends it
         self.log_start_offset = self.end_offset = -1  # where readable records begin and end, at the last read
         self.batches: deque[StoredBatch] = deque()
         self.buffered_bytes = 0  # of `batches`
-        self.set_aside: tuple[Sequence[ConsumerRecord], int, int] | None = None
-        """Decoded records kept during a pause, the index of the next one, and the offset after them."""
+        self.set_aside: tuple[Sequence[ConsumerRecord], int, int, int] | None = None
+        """Decoded records kept during a pause, the index of the next one, and the offset and epoch after them."""
         self.paused = False  # by the caller
         self.rebalancing = False  # being assigned or revoked
         self.from_beginning = False  # without a committed offset, overrides `auto_offset_reset`
         self.start = UNKNOWN  # the same with an offset
+        self.start_epoch = -1  # the leader epoch of `start`
         self.began_at = UNKNOWN  # the first position, if there was no committed offset
         self.reset_to: int | None = None  # EARLIEST, LATEST or DEFAULT
         self.reset_time_ms: int | None = None

@@ -155,10 +155,10 @@ class WorkSource:
 
     def _rewind(self) -> None:
         """Read the records of this work again, in the partitions that this consumer still has."""
-        for state, (began, _) in self._polled.items():
+        for state, (began, end) in self._polled.items():
             if self._partitions.get(state.partition) is state:
                 self._buffer.forget(state)
-                state.seek(began)
+                state.seek(began, end.leader_epoch)
         self._commits.in_transaction = False
         self._buffer.finished.set()
         self._wake()

@@ -107,7 +107,8 @@ async def test_a_delivery_is_not_counted_after_a_commit_whose_reply_was_lost(
                 await commits.commit({WORK: 1})
         del commits.partitions[WORK].deliveries[3]
         await commits.commit({WORK: 1})
-        assert await consumer.committed() == {WORK: OffsetAndMetadata(1, "open")}
+        commit = (await consumer.committed())[WORK]
+        assert (commit.offset, commit.metadata) == (1, "open")
 
 
 async def test_a_finished_record_is_not_counted_if_the_next_one_kills_the_member(connection: Connection) -> None:
